@@ -18,6 +18,7 @@ from hpctrain.collectives.all_reduce import applicable
 from hpctrain.collectives.broadcast.binomial import binomial
 from hpctrain.collectives.broadcast.chain import chain
 from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import NativeCollectives
 from hpctrain.comm.operation import Op
 from hpctrain.layout.blocks import block, blocks
 
@@ -55,7 +56,7 @@ def operation(name: str, group: Group, dtype: Any, most_elements: int) -> Measur
 def _all_reduce(group: Group, dtype: np.dtype[Any], most_elements: int) -> MeasuredOperation:
     ways: dict[str, Way] = {name: partial(group.all_reduce, algorithm=name) for name in applicable(group.nodes)}
     if group.comm.native:
-        ways = {MPIS_OWN: partial(_one_call, group), **ways}
+        ways = {MPIS_OWN: _one_call(group.comm.native, dtype), **ways}
     total = Pattern.sum_of(group.size, dtype)
     return MeasuredOperation(
         "sum",
@@ -66,10 +67,15 @@ def _all_reduce(group: Group, dtype: np.dtype[Any], most_elements: int) -> Measu
     )
 
 
-def _one_call(group: Group, array: np.ndarray) -> np.ndarray:
-    assert group.comm.native is not None, "it is no way otherwise"
-    group.comm.native.all_reduce(array, Op.SUM)
-    return array
+def _one_call(native: NativeCollectives, dtype: np.dtype[Any]) -> Way:
+    """MPI_Allreduce with nothing looked up or counted, which would double the time of a short call."""
+    all_reduce = native.prepared(0, dtype, Op.SUM).reduce  # the size only matters for counting bytes
+
+    def way(array: np.ndarray) -> np.ndarray:
+        all_reduce(array)
+        return array
+
+    return way
 
 
 def _shared_all_reduce(group: Group, dtype: np.dtype[Any], most_elements: int) -> MeasuredOperation:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -42,32 +43,47 @@ def combine_steps(parts: Sequence[np.ndarray], outs: Sequence[np.ndarray], op: O
 def accumulate_steps(
     parts: Sequence[np.ndarray], total: np.ndarray, outs: Sequence[np.ndarray], op: Op, size: int
 ) -> Iterator[Step]:
-    """What `accumulate` does, block by block, for 1-D arrays of any length. `total` may be one block, used for each."""
+    """An `accumulator` for each block of 1-D arrays of any length. `total` may be one block, used for each."""
     length, one_block = parts[0].size, total.size < parts[0].size
     step = BLOCK_BYTES // total.itemsize
     for start in range(0, length, step):
         cut = slice(start, start + step)
         block = total[: min(step, length - start)] if one_block else total[cut]
-        yield partial(accumulate, [part[cut] for part in parts], block, [out[cut] for out in outs], op, size)
+        accumulate = accumulator([part[cut] for part in parts], total.dtype, [out[cut] for out in outs], op, size)
+        yield partial(accumulate, block)
 
 
-def accumulate(parts: Sequence[np.ndarray], total: np.ndarray, outs: Sequence[np.ndarray], op: Op, size: int) -> None:
-    """Combine `parts` in order into `total`, finish it for `size` ranks, and copy it to each of `outs`.
+def accumulator(
+    parts: Sequence[np.ndarray], dtype: np.dtype[Any], outs: Sequence[np.ndarray], op: Op, size: int
+) -> Callable[[np.ndarray], None]:
+    """A function that combines `parts` in order into a total, finishes it for `size` ranks, and copies it to `outs`.
 
-    All are contiguous 1-D arrays of one length, a block at most; `total` may be of a wider dtype than the others.
+    All are contiguous 1-D arrays of one length, a block at most; the total has `dtype`, which may be wider than that of
+    the others. Everything else is decided here, because for short arrays it takes longer than the arithmetic.
     """
-    combine, first, num_taken = op.ufunc, parts[0], 1
-    if len(parts) > 1 and first.dtype == total.dtype:
-        combine(first, parts[1], out=total)
-        num_taken = 2
-    else:
-        total[...] = first  # same as np.copyto, which has more overhead
-    for part in parts[num_taken:]:
-        combine(total, part, out=total)
-    if op.is_mean:
-        op.finish(total, size)
-    for out in outs:
-        out[...] = total
+    combine, first = op.ufunc, parts[0]
+    second = parts[1] if len(parts) > 1 and first.dtype == dtype else None
+    others = parts[1 if second is None else 2 :]
+    divisor = divisor_of(op, size, dtype)
+
+    def accumulate(total: np.ndarray) -> None:
+        if second is None:
+            total[...] = first  # same as np.copyto, which has more overhead
+        else:
+            combine(first, second, out=total)
+        for part in others:
+            combine(total, part, out=total)
+        if divisor is not None:
+            np.divide(total, divisor, total)
+        for out in outs:
+            out[...] = total
+
+    return accumulate
+
+
+def divisor_of(op: Op, size: int, dtype: np.dtype[Any]) -> np.ndarray | None:
+    """The divisor in `op.finish`, if there is one; 0-d, because NumPy converts a number in half a microsecond."""
+    return np.array(size, dtype) if op.is_mean and size > 1 else None
 
 
 def run_steps(steps: Iterable[Step]) -> None:

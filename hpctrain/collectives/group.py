@@ -130,7 +130,7 @@ class Group(AsynchronousCalls):
         not defined for the dtype, `out` of another type, read-only arrays; on all ranks if their calls differ.
         """
         target = array if out is None else out
-        if target.__class__ is not np.ndarray:
+        if type(target) is not np.ndarray:
             library_of(target).mark_changed(target)
         if self._all_reducer.run_plan(array, target, op, algorithm):
             return target

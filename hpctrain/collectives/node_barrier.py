@@ -21,15 +21,20 @@ from collections.abc import Callable
 from functools import partial
 from os import sched_yield
 from platform import machine
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 
+from hpctrain.collectives.combine import divisor_of
 from hpctrain.comm.background import Condition
 from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.fence import Fence
+from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError
+
+SLOT_BYTES = 4096
+"""Arrays up to this size are combined within a barrier, by `NodeBarrier.with_sum`."""
 
 _LINE_BYTES = 64  # a cache line
 _ORDERED = ("x86_64", "AMD64")  # processors that keep the order of stores, and of loads, without fences
@@ -48,13 +53,22 @@ DIFFERENT_CALLS = (
 class NodeBarrier:
     """The barrier of all ranks of `comm`, which must all create it."""
 
-    def __init__(self, comm: Communicator, num_spins: int, on_difference: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        comm: Communicator,
+        num_spins: int,
+        on_difference: Callable[[], object] = lambda: None,
+        slot_bytes: int = 0,
+    ) -> None:
         """For the ranks of one node, which poll `num_spins` times before they yield their core.
 
-        `on_difference` is called on all of them, before the error, where their fingerprints differ.
+        `on_difference` is called on all of them, before the error, where their fingerprints differ. Each rank has two
+        slots of `slot_bytes` for `with_sum`, which take turns like the words for arrivals.
         """
         self._comm = comm
-        self._lines = [segment.view(np.int64).data for segment in comm.shared_memory(_LINE_BYTES, "a barrier")]
+        segments = comm.shared_memory(_LINE_BYTES + 2 * slot_bytes, "a barrier")
+        self._lines = [segment[:_LINE_BYTES].view(np.int64).data for segment in segments]
+        self._slots = [segment[_LINE_BYTES:].reshape(2, slot_bytes) for segment in segments]
         self._own, self._first = self._lines[comm.rank], self._lines[0]
         self._others = [line for line in self._lines if line is not self._own]
         self._spins = range(num_spins)
@@ -68,7 +82,45 @@ class NodeBarrier:
         Data that a rank wrote to shared memory before are visible to the others afterwards. Raises CommunicationError
         on all ranks if their fingerprints differ: each rank then sees a different one.
         """
-        self.leave(*self.arrive(fingerprint))
+        turn, arrival = self.arrive(fingerprint)
+        self.leave(turn, arrival)
+
+    def with_sum(self, fingerprint: int, length: int, dtype: np.dtype[Any], op: Op) -> Callable[[np.ndarray], None]:
+        """A `wait` that also combines an array of all ranks in place, in the order of ranks: an all-reduce.
+
+        For at least two ranks, and contiguous arrays of `length` numbers of `dtype` that fit into a slot. `arrive` is
+        repeated here, and `leave` only called if a rank is late: these calls would take a quarter of the whole time.
+        """
+        parts = [[slots[turn, : length * dtype.itemsize].view(dtype) for slots in self._slots] for turn in (0, 1)]
+        turns = [(its[self._comm.rank], its[0], its[1], its[2:]) for its in parts]
+        line, others, spins, fence, combine = self._own, self._others, self._spins, self._fence, op.ufunc
+        divisor = divisor_of(op, self._comm.size, dtype)
+        fingerprint &= _FINGERPRINT
+
+        def all_reduce(buffer: np.ndarray) -> None:
+            flat = buffer if buffer.ndim == 1 else buffer.reshape(-1)
+            count = self._count = self._count + 1
+            turn = count & 1
+            own, first, second, more = turns[turn]
+            own[...] = flat
+            if fence is not None:
+                fence()
+            line[turn] = arrival = count << _FINGERPRINT_BITS | fingerprint
+            for other in others:
+                for _ in spins:
+                    if other[turn] == arrival:
+                        break
+                else:
+                    self.leave(turn, arrival)
+            if fence is not None:
+                fence()
+            combine(first, second, out=flat)
+            for part in more:
+                combine(flat, part, out=flat)
+            if divisor is not None:
+                np.divide(flat, divisor, flat)
+
+        return all_reduce
 
     def leave(self, turn: int, arrival: int) -> None:
         """The second half of `wait`, after `arrive`, whose result it takes."""

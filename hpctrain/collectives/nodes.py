@@ -12,7 +12,7 @@ from weakref import ReferenceType
 import numpy as np
 
 from hpctrain.collectives.matched import DIFFERENT, NOTHING, MatchedMessages, matched_all_reduce
-from hpctrain.collectives.node_barrier import DIFFERENT_CALLS, NodeBarrier
+from hpctrain.collectives.node_barrier import DIFFERENT_CALLS, SLOT_BYTES, NodeBarrier
 from hpctrain.collectives.node_reduction import SliceOwner
 from hpctrain.collectives.scratch import Scratch
 from hpctrain.comm.background import NUM_CHANNELS, Channel, Task
@@ -113,11 +113,16 @@ class Nodes:
     @cached_property
     def node_barrier(self) -> NodeBarrier:
         """The barrier of this node."""
-        return self.make_barrier(self._begin_anew)
+        return self.make_barrier(self._begin_anew, SLOT_BYTES if self.sums_in_barrier else 0)
 
-    def make_barrier(self, on_difference: Callable[[], object] = lambda: None) -> NodeBarrier:
+    @property
+    def sums_in_barrier(self) -> bool:
+        """Whether `node_barrier.with_sum` is used: for several ranks on one node, each with its own core."""
+        return self.topology.num_nodes == 1 < self.node.size and not self.crowded
+
+    def make_barrier(self, on_difference: Callable[[], object] = lambda: None, slot_bytes: int = 0) -> NodeBarrier:
         """Another barrier of this node; see `NodeBarrier`."""
-        return NodeBarrier(self.node, 0 if self.crowded else _SPINS, on_difference)
+        return NodeBarrier(self.node, 0 if self.crowded else _SPINS, on_difference, slot_bytes)
 
     def _begin_anew(self) -> None:
         """Called if ranks have called different collectives, so that their numbers of turns may differ."""

@@ -58,8 +58,8 @@ class Call:
     def __enter__(self) -> Call:
         return self
 
-    def end(self, *_: object) -> None:
-        """End the operation, as at the end of the block."""
+    def end(self, _kind: object = None, _error: object = None, _traceback: object = None) -> None:
+        """End the operation, as at the end of the block. With `*args`, Python would take longer to call it."""
         start, end, traffic = self._start, _perf_counter(), self._traffic
         self._ends[self._place] = end
         traffic.seconds += end - start

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import reduce
+from math import prod
 
 import numpy as np
 import pytest
 
-from hpctrain import Group
-from hpctrain.collectives.node_barrier import NodeBarrier
+from hpctrain import Group, Op
+from hpctrain.collectives.node_barrier import SLOT_BYTES, NodeBarrier
 from hpctrain.errors import CommunicationError
 
 ROUNDS = 300
@@ -78,3 +80,37 @@ def test_nobody_waits_for_work_that_has_failed(group: Group) -> None:
     with pytest.raises(ZeroDivisionError if group.local_rank == 0 else CommunicationError):
         lead(barrier, group.local_rank, 1, fail)
     lead(barrier, group.local_rank, 2, lambda: None)
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("num_spins", [0, 20])
+@pytest.mark.parametrize("op", list(Op))
+def test_a_sum_within_the_barrier_has_the_bits_of_one_in_rank_order(group: Group, op: Op, num_spins: int) -> None:
+    """Other barriers in between change the slot that comes next."""
+    barrier, size = NodeBarrier(group.node_comm, num_spins, slot_bytes=SLOT_BYTES), group.local_size
+    shapes = [(), (0,), (1,), (3, 5), (SLOT_BYTES // 4,)]
+    sums = [barrier.with_sum(number, prod(shape), np.dtype(np.float32), op) for number, shape in enumerate(shapes)]
+    for number in range(ROUNDS // 3):
+        shape, all_reduce = shapes[number % len(shapes)], sums[number % len(shapes)]
+        parts = np.random.default_rng(number).standard_normal((size, *shape), np.float32)
+        expected = np.array(reduce(op.ufunc, parts))
+        op.finish(expected, size)
+        mine = np.array(parts[group.local_rank])
+        all_reduce(mine)
+        assert mine.tobytes() == expected.tobytes()
+        if number % 3 == 0:
+            lead(barrier, group.local_rank, 9, lambda: None)
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("num_spins", [0, 20])
+def test_a_sum_that_meets_another_call_raises_on_all_and_changes_nothing(group: Group, num_spins: int) -> None:
+    barrier = NodeBarrier(group.node_comm, num_spins, slot_bytes=SLOT_BYTES)
+    all_reduce = barrier.with_sum(1, 3, np.dtype(np.float64), Op.SUM)
+    for odd in range(group.local_size):
+        mine = np.ones(3)
+        with pytest.raises(CommunicationError, match="have called different collectives"):
+            barrier.wait(2) if group.local_rank == odd else all_reduce(mine)
+        assert mine.tolist() == [1, 1, 1]
+        all_reduce(mine)
+        assert mine.tolist() == [group.local_size] * 3

@@ -18,13 +18,12 @@ few lines of Python.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of
 from hpctrain.arrays.numpy_arrays import summable
 from hpctrain.collectives.all_reduce.hierarchical import Between, all_reduce_slice, leader_slice
 from hpctrain.collectives.all_reduce.node_shared import fingerprint_of, is_short, prepared_node_shared
@@ -32,6 +31,7 @@ from hpctrain.collectives.combine import Step, combine_steps, run_steps
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES, TURNS
 from hpctrain.collectives.shared_arrays import SharedArrays, SharedLocation
+from hpctrain.comm.communicator import Buffer, PreparedAllReduce
 from hpctrain.comm.operation import Op
 
 COPIED_BYTES = 4 * 1024
@@ -50,30 +50,31 @@ class InWindow:
         self._arrays = arrays
         self._between = between
 
-    def steps(self, array: Any, source: SharedLocation, result: SharedLocation, op: Op) -> Sequence[Step]:
-        """The steps that combine `array` of all ranks, located at `source`, into the array located at `result`.
+    def prepare(
+        self, buffer: Buffer, source: SharedLocation, result: SharedLocation, op: Op
+    ) -> PreparedAllReduce | None:
+        """What combines `buffer` of all ranks, located at `source`, into the array located at `result`.
 
-        None if that is not possible: `source` must be in a per-rank shared array, `result` the same or in a per-node
-        one of the same group, and the dtype must be one of NumPy. Their positions must be the same on all ranks,
-        otherwise running the steps raises CommunicationError.
+        None if that is not possible: `source` must be in a per-rank shared array, and `result` the same or in a
+        per-node one of the same group. Their positions must be the same on all ranks, otherwise running it raises
+        CommunicationError.
         """
         is_of_all = result[0].of_node and result[0].group == source[0].group  # and not only of some ranks of the node
         if source[0].of_node or (result != source and not is_of_all):
-            return ()
-        key = *source, *result, array.nbytes, array.dtype, op
-        steps: Sequence[Step] | None = self._arrays.cache.get(key)
-        if steps is None:
-            dtype = array.dtype if isinstance(array, np.ndarray) else _dtype_of_view(array)
-            if dtype is None or (self._nodes.topology.num_nodes > 1 and summable(dtype) != dtype):
-                return ()
+            return None
+        dtype = buffer.dtype
+        key = source, result, buffer.nbytes, dtype, op
+        prepared: PreparedAllReduce | None = self._arrays.cache.get(key)
+        if prepared is None:
+            if self._nodes.topology.num_nodes > 1 and summable(dtype) != dtype:
+                return None
             op.check(dtype)
-            steps = self._make(source, result, array.nbytes // dtype.itemsize, dtype, op)
-            self._arrays.cache[key] = steps
-        return steps
+            prepared = self._arrays.cache[key] = self._make(source, result, buffer.size, dtype, op)
+        return prepared
 
     def _make(
         self, source: SharedLocation, result: SharedLocation, length: int, dtype: np.dtype[Any], op: Op
-    ) -> list[Step]:
+    ) -> PreparedAllReduce:
         nodes = self._nodes
         sources, targets = (memory.on_all_ranks(offset, length, dtype) for memory, offset in (source, result))
         num_bytes, on_one_node = length * dtype.itemsize, nodes.topology.num_nodes == 1
@@ -82,25 +83,25 @@ class InWindow:
         short = is_short(nodes, num_bytes)
         if short and nodes.crowded and on_one_node:
             if nodes.node.rank > 0:
-                return [partial(nodes.node_barrier.follow, call ^ place)]
+                return _in_order(partial(nodes.node_barrier.follow, call ^ place))
             all_of_it = list(combine_steps(sources, targets, op, nodes.comm.size))
-            return [partial(nodes.node_barrier.lead, call ^ place, partial(run_steps, all_of_it))]
+            return _in_order(partial(nodes.node_barrier.lead, call ^ place, partial(run_steps, all_of_it)))
         keeps_bits = num_bytes <= COPIED_BYTES and self._sums_in_rank_order(dtype)
         if short and source == result and (keeps_bits or not on_one_node):
             copied = prepared_node_shared(nodes, num_bytes, dtype, op, place)
             assert copied is not None, "it is short"
-            return [partial(copied.reduce, sources[nodes.node.rank])]
+            return copied
         if on_one_node:
-            return [partial(nodes.barrier, call ^ place), *self._sum(sources, targets, op), nodes.barrier]
+            return _in_order(partial(nodes.barrier, call ^ place), *self._sum(sources, targets, op), nodes.barrier)
         mine, *others = (leader_slice(nodes, target) for target in targets)
-        return [
+        return _in_order(
             partial(nodes.group_barrier, call + 1, place),  # other than `call`, with which arrays elsewhere begin
             *self._sum(sources, targets[:1], op.pairwise),
             nodes.barrier,
             partial(all_reduce_slice, nodes, targets[0], op, self._between),
             *(partial(np.copyto, other, mine) for other in others),
             nodes.barrier,
-        ]
+        )
 
     def _sums_in_rank_order(self, dtype: np.dtype[Any]) -> bool:
         """Whether `_sum` adds these numbers in rank order, without sums over NUMA domains: the bits stay the same."""
@@ -127,6 +128,6 @@ class InWindow:
             yield from combine_steps(near, results, op, nodes.comm.size)
 
 
-def _dtype_of_view(array: Any) -> np.dtype[Any] | None:
-    view = library_of(array).view(array)
-    return None if view is None else view.dtype
+def _in_order(*steps: Step) -> PreparedAllReduce:
+    """Runs steps that already know their arrays."""
+    return PreparedAllReduce(lambda _: run_steps(steps))

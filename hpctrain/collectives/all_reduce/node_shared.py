@@ -18,8 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.collectives.combine import accumulate, pieces
+from hpctrain.collectives.combine import accumulator, pieces
 from hpctrain.collectives.matched import SHORT_BYTES as MATCHED_BYTES
+from hpctrain.collectives.node_barrier import SLOT_BYTES
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES, TURNS, StagingBuffers
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce
@@ -79,18 +80,21 @@ def prepared_node_shared(
     """
     if not is_short(nodes, num_bytes):
         return None
+    call = fingerprint_of(num_bytes, dtype, op)
+    fingerprint = call ^ place
+    if nodes.sums_in_barrier and num_bytes <= SLOT_BYTES:
+        return PreparedAllReduce(nodes.node_barrier.with_sum(fingerprint, num_bytes // dtype.itemsize, dtype, op))
     scratch, barrier, rank, size = nodes.scratch, nodes.node_barrier, nodes.node.rank, nodes.node.size
     stages = [scratch.stage(turn, dtype, num_bytes // dtype.itemsize) for turn in range(TURNS)]
     own, results = [stage.inputs[rank] for stage in stages], [stage.result for stage in stages]
-    add_up_all = [partial(accumulate, stage.inputs, stage.result, (), op.pairwise, size) for stage in stages]
-    call = fingerprint_of(num_bytes, dtype, op)
-    fingerprint = call ^ place
+    accumulate = [accumulator(stage.inputs, dtype, (), op, size) for stage in stages]
+    add_up_all = [partial(accumulator(stage.inputs, dtype, (), op.pairwise, size), stage.result) for stage in stages]
 
     def everywhere(buffer: Buffer) -> None:
         flat, turn = buffer if buffer.ndim == 1 else buffer.reshape(-1), scratch.next_turn()
         own[turn][...] = flat
         barrier.wait(fingerprint)
-        accumulate(stages[turn].inputs, flat, (), op, size)
+        accumulate[turn](flat)
 
     def led(buffer: Buffer) -> None:
         flat, turn = buffer.reshape(-1), scratch.next_turn()
@@ -112,11 +116,11 @@ def add_up(nodes: Nodes, piece: np.ndarray, stage: StagingBuffers, target: np.nd
     nodes.barrier(fingerprint_of(piece.nbytes, piece.dtype, op))
     sources, mine = [*stage.before, piece[stage.domain_slice], *stage.after], piece[stage.node_slice]
     if stage.sums:
-        accumulate(sources, stage.own_sum, (), op.pairwise, size)
+        accumulator(sources, piece.dtype, (), op.pairwise, size)(stage.own_sum)
         nodes.barrier()
         sources = stage.sums
     total, others = (mine, ()) if stage.spare is None else (stage.spare, (mine,))
-    accumulate(sources, total, (*others, target[stage.node_slice]), op, size)
+    accumulator(sources, piece.dtype, (*others, target[stage.node_slice]), op, size)(total)
 
 
 def fingerprint_of(num_bytes: int, dtype: np.dtype[Any], op: Op) -> int:

@@ -1,7 +1,15 @@
-"""`AllReducer`: runs the all-reduces of a group, for arrays of any library in any memory, with a plan for each kind."""
+"""`AllReducer`: runs the all-reduces of a group, for arrays of any library in any memory, with a plan for each kind.
+
+Everything that only depends on the kind of a call is prepared once. Later calls look up their plan, write a line in the
+flight recorder, and call one function. Each further Python call on this path adds 3% to a short all-reduce.
+"""
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import CodeType
 from typing import Any
 
 import numpy as np
@@ -10,21 +18,43 @@ from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of, packa
 from hpctrain.collectives.all_reduce import choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
-from hpctrain.collectives.all_reduce.planned_call import Kind, PlannedCall, planned_call
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.calls import Calls
-from hpctrain.collectives.combine import run_steps
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.operands import check_writable
 from hpctrain.collectives.shared_arrays import SharedArrays, SharedLocation
 from hpctrain.collectives.tuning.thresholds import Thresholds
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce
+from hpctrain.comm.flight_log import NOBODY
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import block
 
 _MOST_KINDS = 1024
+_ndarray, _getframe = np.ndarray, sys._getframe  # looked up once
+
+Kind = tuple[np.dtype[Any], int, str | Op, str]
+"""The common properties of calls with one plan: dtype and size of the array, operation, algorithm."""
+
+
+@dataclass(slots=True)
+class PlannedCall:
+    """The plan for one kind of call.
+
+    Attributes:
+        reduce, num_sent: see `PreparedAllReduce`.
+        op: for the flight record.
+        code, instruction: the place in the program from which it was last called.
+        words: the texts of the flight record for that place.
+    """
+
+    reduce: Callable[[Buffer], object]
+    num_sent: int
+    op: Op
+    code: CodeType | None = None
+    instruction: int = -1
+    words: bytes = b""
 
 
 class AllReducer:
@@ -36,6 +66,7 @@ class AllReducer:
         """`thresholds`: used by "auto" for arrays outside shared memory."""
         self._plans: BoundedCache[Kind, PlannedCall] = BoundedCache(_MOST_KINDS)
         self._prepared: BoundedCache[Kind, PreparedAllReduce] = BoundedCache(_MOST_KINDS)
+        self._find_plan = self._plans.get
         self._calls = calls
         self._nodes = nodes
         self._arrays = arrays
@@ -49,20 +80,29 @@ class AllReducer:
         Must be called directly by a public method of `Group`, because the plan records the line that called this
         method. Returns whether there was a plan. The first `reduce` of a kind creates it.
         """
-        buffer = _host_memory(array)
+        buffer = array if type(array) is _ndarray else library_of(array).view(array)
         if buffer is None:
             return False
-        place = None if buffer.base is None else self._arrays.find(buffer)
+        dtype, num_bytes = buffer.dtype, buffer.nbytes
         plan: PlannedCall | None = None
-        if place is not None:
+        if buffer.base is not None and (place := self._arrays.find(buffer)) is not None:
             result = place if target is array else self._result_place(array, target)
-            if result is not None:
-                plan = self._arrays.cache.get((*place, *result, buffer.dtype, buffer.nbytes, op, algorithm))
+            plan = self._arrays.cache.get((place, result, dtype, num_bytes, op, algorithm))
         elif target is array and buffer.flags.carray:
-            plan = self._plans.get((buffer.dtype, buffer.nbytes, op, algorithm))
+            plan = self._find_plan((dtype, num_bytes, op, algorithm))
         if plan is None:
             return False
-        plan(buffer)
+        calls, frame = self._calls, _getframe(2)  # the caller of the public method
+        if frame.f_lasti != plan.instruction or frame.f_code is not plan.code:
+            plan.code, plan.instruction = frame.f_code, frame.f_lasti
+            plan.words = calls.words("all_reduce", dtype, frame, plan.op)
+        number = calls.number = calls.number + 1
+        call = calls.recorder.begin(number, num_bytes, NOBODY, plan.words, calls.traffic)
+        try:
+            calls.traffic.bytes_sent += plan.num_sent
+            plan.reduce(buffer)
+        finally:
+            call.end()
         return True
 
     def reduce(self, array: Any, target: Any, op: Op, algorithm: str) -> None:
@@ -79,12 +119,9 @@ class AllReducer:
             if source and result:
                 _check_apart(source, result, array.nbytes)
         library = library_of(target)
-        if algorithm == "auto" and source and result and (steps := self._in_window.steps(array, source, result, op)):
-            run_steps(steps)
-            if (buffer := _host_memory(array)) is not None:
-                prepared = PreparedAllReduce(lambda _: run_steps(steps))
-                self._plan(self._arrays.cache, (*source, *result), buffer, op, "auto", prepared)
-        elif result and result[0].of_node:
+        if algorithm == "auto" and source and result and self._reduce_in_window(array, source, result, op):
+            return
+        if result and result[0].of_node:
             self._into_node(array, target, self._arrays.sharing(result[0]), op, algorithm)
         elif (buffer := library.view(target)) is not None:
             if target is not array:
@@ -126,6 +163,15 @@ class AllReducer:
         self._plans.clear()
         self._arrays.cache.clear()
 
+    def _reduce_in_window(self, array: Any, source: SharedLocation, result: SharedLocation, op: Op) -> bool:
+        """Combine arrays where they are in shared memory; returns whether that is possible. All ranks."""
+        buffer = np.asarray(array) if isinstance(array, np.ndarray) else library_of(array).view(array)
+        if buffer is None or (prepared := self._in_window.prepare(buffer, source, result, op)) is None:
+            return False
+        prepared.reduce(buffer)
+        self._plan(self._arrays.cache, (source, result), buffer, op, "auto", prepared)
+        return True
+
     def _plan(
         self,
         plans: BoundedCache[Any, Any],
@@ -139,7 +185,7 @@ class AllReducer:
         kind = *places, buffer.dtype, buffer.nbytes
         if self._calls.checked or (*kind, op, algorithm) in plans:
             return
-        plan = planned_call(self._calls, do, buffer.nbytes, buffer.dtype, op)
+        plan = PlannedCall(*do, op)
         for name in (op, op.value):
             plans[*kind, name, algorithm] = plan
 
@@ -167,10 +213,6 @@ class AllReducer:
         rows: Any = block(len(target), len(sharing), part) if target.ndim else ...
         library_of(target).from_host(buffer[rows], target[rows])
         self._nodes.barrier()
-
-
-def _host_memory(array: Any) -> np.ndarray | None:
-    return array if array.__class__ is np.ndarray else library_of(array).view(array)
 
 
 def _check_alike(array: Any, out: Any) -> None:

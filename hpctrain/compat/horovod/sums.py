@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpctrain.collectives import array_steps
-from hpctrain.collectives.combine import accumulate
+from hpctrain.collectives.combine import accumulator
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NodeCollectives
 from hpctrain.comm.background import Condition
@@ -117,7 +117,7 @@ class _ScaledSum:
         for start in range(0, out.size, step):
             cut = slice(start, start + step)
             total = out[cut]
-            accumulate([source[cut] for source in sources], total, (), Op.SUM, len(sources))
+            accumulator([source[cut] for source in sources], total.dtype, (), Op.SUM, len(sources))(total)
             self._scaling.apply(total)
             for copy in copies:
                 copy[cut] = total
