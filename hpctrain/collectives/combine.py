@@ -20,7 +20,7 @@ Step = Callable[[], object]
 BLOCK_BYTES = 256 * 1024  # a block of the result and one of a source: both stay in the second-level cache
 
 
-def combine(parts: Sequence[np.ndarray], out: np.ndarray, op: Op, size: int) -> None:
+def combine(parts: Sequence[np.ndarray], out: np.ndarray, op: Op, size: float) -> None:
     """`out = parts[0] (op) parts[1] (op) ...`, in that order, finished for `size` ranks; reads each once, writes once.
 
     `parts` and `out` are contiguous 1-D arrays of one length and dtype; `out` may be one of `parts`. float16 is
@@ -29,7 +29,7 @@ def combine(parts: Sequence[np.ndarray], out: np.ndarray, op: Op, size: int) -> 
     run_steps(combine_steps(parts, [out], op, size))
 
 
-def combine_steps(parts: Sequence[np.ndarray], outs: Sequence[np.ndarray], op: Op, size: int) -> Iterator[Step]:
+def combine_steps(parts: Sequence[np.ndarray], outs: Sequence[np.ndarray], op: Op, size: float) -> Iterator[Step]:
     """What `combine` does, into each of `outs`, as steps. Arrays are contiguous, 1-D, and of one length and dtype."""
     first, *others = outs
     dtype = summable(parts[0].dtype)
@@ -41,7 +41,7 @@ def combine_steps(parts: Sequence[np.ndarray], outs: Sequence[np.ndarray], op: O
 
 
 def accumulate_steps(
-    parts: Sequence[np.ndarray], total: np.ndarray, outs: Sequence[np.ndarray], op: Op, size: int
+    parts: Sequence[np.ndarray], total: np.ndarray, outs: Sequence[np.ndarray], op: Op, size: float
 ) -> Iterator[Step]:
     """An `accumulator` for each block of 1-D arrays of any length. `total` may be one block, used for each."""
     length, one_block = parts[0].size, total.size < parts[0].size
@@ -54,7 +54,7 @@ def accumulate_steps(
 
 
 def accumulator(
-    parts: Sequence[np.ndarray], dtype: np.dtype[Any], outs: Sequence[np.ndarray], op: Op, size: int
+    parts: Sequence[np.ndarray], dtype: np.dtype[Any], outs: Sequence[np.ndarray], op: Op, size: float
 ) -> Callable[[np.ndarray], None]:
     """A function that combines `parts` in order into a total, finishes it for `size` ranks, and copies it to `outs`.
 
@@ -81,7 +81,7 @@ def accumulator(
     return accumulate
 
 
-def divisor_of(op: Op, size: int, dtype: np.dtype[Any]) -> np.ndarray | None:
+def divisor_of(op: Op, size: float, dtype: np.dtype[Any]) -> np.ndarray | None:
     """The divisor in `op.finish`, if there is one; 0-d, because NumPy converts a number in half a microsecond."""
     return np.array(size, dtype) if op.is_mean and size > 1 else None
 

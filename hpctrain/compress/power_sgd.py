@@ -93,7 +93,8 @@ class PowerSgd(Compressor):
         """Multiplies the factors."""
         numbers = payload.view(target.dtype)
         first, right = np.split(numbers, [numbers.size - self._warm.size])
-        self._add(first, right.reshape(self._warm.shape), target, weight)
+        self._add_products(first, right.reshape(self._warm.shape), target, weight)
+        self._add_rest(first, target, weight)
 
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """Uses two all-reduces."""
@@ -104,8 +105,12 @@ class PowerSgd(Compressor):
         for gap in self._gaps(owed.size):
             owed[gap] = 0
         yield from ranks.mean(right.reshape(-1))
-        mean[...] = 0
-        self._add(first, right, mean, 1.0)
+        left = self._left(first)
+        for matrix, rows, columns in self._places():
+            np.matmul(left[rows], right[columns].T, out=matrix.of(mean))
+        for gap in self._gaps(mean.size):
+            mean[gap] = 0
+        self._add_rest(first, mean, 1.0)
         self._go_on_from(right)
 
     def state(self) -> dict[str, np.ndarray]:
@@ -129,8 +134,7 @@ class PowerSgd(Compressor):
             np.matmul(matrix.of(values).T, left[rows], out=right[columns])
         return right
 
-    def _add(self, first: np.ndarray, right: np.ndarray, target: np.ndarray, weight: float) -> None:
-        self._add_products(first, right, target, weight)
+    def _add_rest(self, first: np.ndarray, target: np.ndarray, weight: float) -> None:
         rest = first[self._num_left :] * target.dtype.type(weight)
         start = 0
         for gap in self._gaps(target.size):

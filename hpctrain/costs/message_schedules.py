@@ -117,18 +117,19 @@ def binomial(size: int, num_bytes: float) -> Schedule:
         yield Step.of(parents[is_reached], places[is_reached], num_bytes)
 
 
-def hierarchical(size: int, num_bytes: float, ranks_per_node: int) -> Schedule:
+def hierarchical(size: int, num_bytes: float, ranks_per_node: int, *, gathered: bool = False) -> Schedule:
     """`all_reduce/hierarchical.py`: through the memory of each node, then a ring of nodes for each slice.
 
-    The way through memory is that of `costs.collectives.shared_path`.
+    The way through memory is that of `costs.collectives.shared_path`. `gathered`: the ring is an all-gather of the
+    slices of all nodes.
     """
     ranks = np.arange(size)
     for doubling in range(steps_to_reach(ranks_per_node)):
         yield Step.of(ranks, ranks, num_bytes if doubling == 0 else 0.0)
     num_nodes = size // ranks_per_node
     if num_nodes > 1:
-        part = num_bytes / ranks_per_node / num_nodes
-        yield Step.of(ranks, (ranks + ranks_per_node) % size, part, 2 * (num_nodes - 1))
+        part, passes = (num_bytes, 1) if gathered else (num_bytes / num_nodes, 2)
+        yield Step.of(ranks, (ranks + ranks_per_node) % size, part / ranks_per_node, passes * (num_nodes - 1))
 
 
 BY_MESSAGES: Mapping[str, Callable[[int, float], Schedule]] = {
@@ -143,12 +144,13 @@ BY_MESSAGES: Mapping[str, Callable[[int, float], Schedule]] = {
 
 
 def all_reduce(algorithm: str, size: int, num_bytes: float, ranks_per_node: int) -> Schedule:
-    """The schedule of an all-reduce: one of `BY_MESSAGES`, "hierarchical" or "gathered".
+    """The schedule of an all-reduce: one of `BY_MESSAGES`, "hierarchical", "gathered" or "gathered_by_nodes".
 
-    "gathered" is a ring all-gather of payloads of `num_bytes`, for compressors whose payloads cannot be summed.
+    "gathered" is a ring all-gather of payloads of `num_bytes`, for compressors whose payloads cannot be summed; with
+    "gathered_by_nodes" each node has one payload.
     """
-    if algorithm == "hierarchical":
-        return hierarchical(size, num_bytes, ranks_per_node)
+    if algorithm in ("hierarchical", "gathered_by_nodes"):
+        return hierarchical(size, num_bytes, ranks_per_node, gathered=algorithm != "hierarchical")
     if algorithm == "gathered":
         return ring_pass(size, size * num_bytes)
     return BY_MESSAGES[algorithm](size, num_bytes)

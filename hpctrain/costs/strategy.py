@@ -17,7 +17,7 @@ from hpctrain.errors import SettingsError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.summation_tree import subtrees
 
-ALGORITHMS = (*BY_MESSAGES, "hierarchical", "gathered")
+ALGORITHMS = (*BY_MESSAGES, "hierarchical", "gathered", "gathered_by_nodes")
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Strategy:
         name: a key of `STRATEGIES`.
         algorithm: of the all-reduce, one of `ALGORITHMS`. "hierarchical" also represents
             parallel.gradient_sync=node_shared; "gathered" represents compressors whose payloads cannot be summed
-            (int8, sign, top_k).
+            (int8, sign, top_k), and "gathered_by_nodes" these with one payload for each node.
         shard: all_reduce: "none", "optimizer", "gradients" or "parameters".
         gathers_once: with sharded parameters, whether all of them are gathered for a step, and not for each use.
         num_servers, consistency: parameter_server; servers are ranks that compute as well.

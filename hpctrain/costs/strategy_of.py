@@ -35,9 +35,10 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
     # Other engines report gradients only when all are complete. Those of 16 bits are complete after the last pass.
     in_time = job.model.engine == "torch" and (job.training.precision == "full" or job.training.accumulate == 1)
     during_backward = several_nodes and in_time and gradient_sync.startswith(_DURING_BACKWARD)
+    summed, gathered = ("hierarchical", "gathered_by_nodes") if shared else (_algorithm(job), "gathered")
     return Strategy(
         parallel.strategy,
-        algorithm="hierarchical" if shared else _algorithm(job) if summable else "gathered",
+        algorithm=summed if summable else gathered,
         shard=parallel.shard,
         gathers_once=parallel.shard == "parameters" and (parallel.pipeline != 1 or job.model.engine != "torch"),
         num_servers=parallel.num_servers,
@@ -59,7 +60,7 @@ def planned_strategy(job: Job, several_nodes: bool, on_gpus: bool, num_steps: in
     shares_memory = (
         STRATEGY_FACTS[parallel.strategy].shares_memory
         and parallel.gradient_sync != "replicated"
-        and parallel.compression == "none"
+        and (parallel.compression == "none" or (several_nodes and parallel.shard == "none"))
         and training.precision == "full"
         and not training.reproducible
         and not on_gpus

@@ -24,7 +24,8 @@ RULES: tuple[Rule, ...] = (
     Rule(
         ("parallel.compression", "parallel.gradient_sync"),
         lambda job: job.parallel.compression != "none" and job.parallel.gradient_sync == "node_shared",
-        "ranks that share memory do not send gradients: omit one of the two, or use parallel.gradient_sync=replicated",
+        "ranks that share memory do not send gradients: omit parallel.gradient_sync; then the ranks of each node share "
+        "memory if there are several nodes, and compress what they send to the others",
     ),
     Rule(
         ("parallel.compression", "parallel.shard"),

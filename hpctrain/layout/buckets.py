@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-# On four hosts with 100 Mbit/s, a step with 4 MB of gradients took 781 ms with one bucket, and 702 with 16. Sending the
-# smallest takes 2 ms at 1 Gbit/s, longer than starting to send it.
-_NUM_IN_BACKWARD = 16
-_SMALLEST_IN_BACKWARD = 2**18  # bytes
+_SMALLEST_BYTES = 2**18  # sending these takes 2 ms at 1 Gbit/s, longer than starting to send them
 
 
 @dataclass(frozen=True)
@@ -33,18 +30,15 @@ class Slot:
     stop: int
 
 
-def cut_buckets(
-    entries: Sequence[BucketParameter], bucket_bytes: int, sent_in_backward: bool = False
-) -> list[list[Slot]]:
+def cut_buckets(entries: Sequence[BucketParameter], bucket_bytes: int, fewest: int = 1) -> list[list[Slot]]:
     """Cut parameters into buckets of about `bucket_bytes`, each of one kind and with at least one parameter.
 
     Parameters are taken from the last to the first, because backward computes their gradients in that order: the first
-    bucket is complete first. A parameter is never split, and belongs to exactly one bucket. If buckets are
-    `sent_in_backward`, those of a small model are smaller, so that most of them are sent before backward ends.
+    bucket is complete first. A parameter is never split, and belongs to exactly one bucket. Buckets of a small
+    model are smaller, down to 256 KiB, so that there are about `fewest` of them.
     """
-    if sent_in_backward:
-        total = sum(entry.size * entry.itemsize for entry in entries)
-        bucket_bytes = min(bucket_bytes, max(total // _NUM_IN_BACKWARD, _SMALLEST_IN_BACKWARD))
+    total = sum(entry.size * entry.itemsize for entry in entries)
+    bucket_bytes = min(bucket_bytes, max(total // fewest, _SMALLEST_BYTES))
     buckets: list[list[Slot]] = []
     open_buckets: dict[str, list[Slot]] = {}
     for index in reversed(range(len(entries))):

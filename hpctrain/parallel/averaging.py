@@ -12,6 +12,7 @@ from hpctrain.collectives.all_gather import all_gather, all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
 from hpctrain.collectives.group import Group
+from hpctrain.comm.background import Channel
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
 from hpctrain.compress.build import build_compressor
@@ -90,11 +91,10 @@ class GroupCollectives:
 class BackgroundCollectives:
     """Implements `Collectives` on a separate channel, for tasks that run while the main thread computes."""
 
-    def __init__(self, group: Group) -> None:
-        """All ranks."""
-        self._channel = group.nodes.channel()
-        self.rank = group.rank
-        self.size = group.size
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self.rank = channel.rank
+        self.size = channel.size
 
     def mean(self, array: np.ndarray) -> Steps[None]:
         """Uses a ring."""

@@ -285,6 +285,11 @@ class Plan:
         held = self.world.comm.gather_objects(crc32(repr(names).encode()))
         return f"{crc32(repr(held).encode()):08x}" if len(set(held)) > 1 else ""
 
+    def nodes_of_state(self) -> list[int]:
+        """The node of each rank, if the `state` of some rank belongs to its node; else empty. All ranks."""
+        of_nodes = any(self.world.comm.gather_objects(self.gradient_sync.has_node_state))
+        return [*self.world.topology.nodes] if of_nodes else []
+
     def state(self) -> StateArrays:
         """State of the strategy on this rank that later steps depend on, by name, for a checkpoint. Copies nothing."""
         parts = {part: getattr(self, part).state() for part in _WITH_STATE}

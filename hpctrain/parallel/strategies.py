@@ -21,7 +21,11 @@ from hpctrain.parallel.execution_mode import Asynchronous, ExecutionMode
 from hpctrain.parallel.gradient_sync.all_reduce import AllReduceGradients, BackwardAllReduce, CompressedGradients
 from hpctrain.parallel.gradient_sync.central import CentralGradients, CompressedCentralGradients
 from hpctrain.parallel.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
-from hpctrain.parallel.gradient_sync.node_shared import HierarchicalNodeSharedGradients, NodeSharedGradients
+from hpctrain.parallel.gradient_sync.node_shared import (
+    CompressedNodeSharedGradients,
+    HierarchicalNodeSharedGradients,
+    NodeSharedGradients,
+)
 from hpctrain.parallel.gradient_sync.reduce_scatter import (
     BackwardReduceScatter,
     CompressedShards,
@@ -101,14 +105,19 @@ def _all_reduce(inputs: StrategyInputs) -> Components:
     if inputs.settings.shard != "none":
         return _sharded(inputs)
     group, settings = inputs.group, inputs.settings
-    asked = "replicated" if settings.compression != "none" else settings.gradient_sync
+    compresses = settings.compression != "none"
+    # On one node, ranks that share memory would have nothing to compress.
+    asked = "replicated" if compresses and group.num_nodes == 1 else settings.gradient_sync
     obstacle = "" if asked == "replicated" else _why_not_shared(inputs)
     if asked == "replicated" or obstacle:
         notes = [f"ranks do not share the memory of weights and gradients: {obstacle}"] if obstacle else []
         return Components(ReplicatedPartition(), _replicated(inputs), ReplicatedWeights(), notes=tuple(notes))
     slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
-    kind = NodeSharedGradients if group.num_nodes == 1 else HierarchicalNodeSharedGradients
-    return Components(slices, kind(group, slices), NodeSharedWeights(group, slices))
+    if compresses:
+        gradients: GradientSync = CompressedNodeSharedGradients(group, slices, settings, inputs.seed)
+    else:
+        gradients = (NodeSharedGradients if group.num_nodes == 1 else HierarchicalNodeSharedGradients)(group, slices)
+    return Components(slices, gradients, NodeSharedWeights(group, slices))
 
 
 def _replicated(inputs: StrategyInputs) -> GradientSync:
@@ -207,7 +216,7 @@ def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -
     from hpctrain.parallel.weight_sync.sync_schedule import SyncSchedule
 
     group, settings = inputs.group, inputs.settings
-    ranks = BackgroundCollectives(group) if settings.overlap else GroupCollectives(group)
+    ranks = BackgroundCollectives(group.nodes.channel()) if settings.overlap else GroupCollectives(group)
     mean = PlainMean(ranks) if settings.compression == "none" else CompressedMean(ranks, settings, inputs.seed)
     schedule = SyncSchedule(settings.sync_every, settings.sync_growth, settings.fragments)
     kind = ElasticSteps if settings.elasticity else OverlappedSteps if settings.overlap else LocalSteps

@@ -154,6 +154,7 @@ def build_trainer(
         "world_size": group.size,
         "strategy": job.parallel.strategy,
         "cut": plan.parts_checksum(distribution.trained),
+        "nodes": plan.nodes_of_state(),
         "data": {**data.fingerprint},
         **position_keys(job, batch_size, len(data.train)),
         **(cut.state() if cut else {}),

@@ -76,8 +76,9 @@ def resume(job: Job, trainer: Trainer, checkpoint: Checkpoint) -> tuple[str, ...
 def load(checkpoint: Checkpoint, distribution: Distribution, strategy: str) -> tuple[str, ...]:
     """Load a checkpoint of any job with this model; returns notes for the user, the same on every rank. All ranks.
 
-    State that belongs to a single rank is restored if the number of ranks and the strategy are the same. Raises
-    CheckpointError if the checkpoint is of another model, or if such state does not fit.
+    State that belongs to a single rank is restored if the number of ranks and the strategy are the same; state of a
+    node, if ranks are also on the same nodes. Raises CheckpointError if the checkpoint is of another model, or if such
+    state does not fit.
     """
     group = distribution.plan.world
     before = checkpoint.state.get("world_size"), checkpoint.state.get("strategy")
@@ -91,6 +92,9 @@ def load(checkpoint: Checkpoint, distribution: Distribution, strategy: str) -> t
             f"continues from the model alone: the state of single ranks ({before[0]} ranks, {before[1]}) does not fit "
             f"{group.size} ranks with {strategy}{', each with its part of the model' if cut else ''}",
         )
+    if checkpoint.state.get("nodes", []) != distribution.plan.nodes_of_state():
+        distribution.load_full_state(checkpoint)
+        return ("continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",)
     own = StateOfKind(checkpoint, own_kind(group.rank))
     distribution.load_full_state(own if distribution.plan.weight_sync.has_replicas else checkpoint)
     kept = [name for name in own.arrays if name.startswith("strategy/")]

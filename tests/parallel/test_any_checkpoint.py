@@ -14,7 +14,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from saved_state import SavedState
-from several_nodes import SeveralNodes
+from several_nodes import NodesOfOne, SeveralNodes
 from small_job import SAMPLES, learnable_batch, loss_of, make_model
 
 from hpctrain import Group
@@ -223,3 +223,59 @@ def test_any_job_goes_on_from_any_other(
                 found.read(name), expected, rtol=1e-9, atol=1e-12, err_msg=f"{first}, {second}: {name}"
             )
     world.group.barrier()
+
+
+@pytest.mark.min_ranks(3)
+@pytest.mark.parametrize("compression", ["powersgd", "random_k"])
+def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
+    world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compression: str
+) -> None:
+    """Elsewhere, only some of the ranks that compress a bucket would have its state: `random_k` would sum others."""
+    monkeypatch.setattr(os, "fsync", lambda file: None)
+    folder, comm = world.group.comm.gather_objects(tmp_path)[0], world.group.comm
+    saved = folder / "first" / "checkpoints" / f"step-{STEPS:08d}"
+
+    def run(name: str, placed: Group, steps: int, *, resumes: bool = False) -> tuple[str, tuple[str, ...]]:
+        here = replace(world, group=placed, comm=placed.comm)
+        trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
+        notes = resume(trainer.job, trainer, read(saved, placed.comm)) if resumes else ()
+        trainer.run()
+        with trainer.distribution.consensus():
+            found = trainer.distribution.weights_sha256()  # raises if ranks differ
+        trainer.plan.close()
+        placed.close()
+        return found, notes
+
+    def two_nodes() -> Group:
+        return Group(SeveralNodes(comm.split(0, comm.rank)))
+
+    run("first", two_nodes(), STEPS)
+    assert run("again", two_nodes(), 2 * STEPS, resumes=True) == run("unbroken", two_nodes(), 2 * STEPS)
+    for name, others in (("apart", NodesOfOne), ("together", lambda its: its)):
+        _, notes = run(name, Group(others(comm.split(0, comm.rank))), 2 * STEPS, resumes=True)
+        assert notes == (
+            "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
+        )
+
+
+@pytest.mark.many_cases
+@pytest.mark.min_ranks(4)
+@pytest.mark.parametrize("engine", JOBS)
+@pytest.mark.parametrize("mesh", ["parallel.pipeline=2", "parallel.tensor=2", "training.accumulate=3"])
+def test_nodes_that_compress_linearly_train_like_ranks_that_do(
+    world: World, repository: Path, tmp_path: Path, engine: str, mesh: str
+) -> None:
+    folder, comm, found = world.group.comm.gather_objects(tmp_path)[0], world.group.comm, []
+    for sync in ("auto", "replicated"):
+        placed = Group(NodesOfOne(comm.split(0, comm.rank)))
+        settings = [f"model.engine={engine}", "parallel.compression=powersgd", f"parallel.gradient_sync={sync}", mesh]
+        settings += ["parallel.order=[tensor]"] if "tensor" in mesh else []
+        here = replace(world, group=placed, comm=placed.comm)
+        trainer = make_trainer(here, repository, folder / sync, settings, STEPS)
+        assert trainer.plan.gradient_sync.has_node_state == (sync == "auto")
+        trainer.run()
+        found.append(SavedState.of(placed, trainer.distribution).values)
+        trainer.plan.close()
+        placed.close()
+    for name, expected in found[1].items():
+        np.testing.assert_allclose(found[0][name], expected, rtol=1e-7, atol=1e-10, err_msg=name)

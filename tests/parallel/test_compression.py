@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 import pytest
 import torch
+from several_nodes import SeveralNodes
 
 import hpctrain
 from hpctrain import Group
@@ -65,18 +68,19 @@ def test_a_step_is_nearly_that_without_compression(group: Group, name: str, stra
     assert np.linalg.norm(found - exact) <= NEARLY_LOSSLESS[name] * np.linalg.norm(exact - before)
 
 
-@pytest.mark.parametrize("name", [name for name in LOSSY if name not in BY_ALL_REDUCE])
-def test_the_bytes_on_the_wire_are_those_of_the_formula(group: Group, name: str) -> None:
-    """What one more step sends: gradients, and the notes, which are the same with and without compression."""
+def sent_in_a_step(group: Group, **settings: object) -> int:
+    """By all ranks: gradients, and the notes, which are the same with and without compression."""
 
-    def sent(steps: int, **settings: object) -> int:
+    def sent(steps: int) -> int:
         before = group.traffic.bytes_sent
         trained(group, steps, **settings)
         return sum(group.comm.gather_objects(group.traffic.bytes_sent - before))
 
-    def of_a_step(**settings: object) -> int:
-        return sent(3, **settings) - sent(2, **settings)
+    return sent(3) - sent(2)
 
+
+def by_formula(name: str, senders: int) -> int:
+    """The bytes of the gradients of a step."""
     buckets = (SHAPES[1:], SHAPES[:1])  # which are filled from the last parameter
     expected = 0
     for number, shapes in enumerate(buckets):
@@ -89,10 +93,66 @@ def test_the_bytes_on_the_wire_are_those_of_the_formula(group: Group, name: str)
             bucket=number,
             parameters=list(zip(starts, reversed(shapes), strict=False)),
         )
-        expected += compressor.wire_bytes(starts[-1], 4, group.size)
-    uncompressed = of_a_step(gradient_sync="replicated", algorithm="ring")
+        expected += compressor.wire_bytes(starts[-1], 4, senders)
+    return expected
+
+
+@pytest.mark.parametrize("name", [name for name in LOSSY if name not in BY_ALL_REDUCE])
+def test_the_bytes_on_the_wire_are_those_of_the_formula(group: Group, name: str) -> None:
+    uncompressed = sent_in_a_step(group, gradient_sync="replicated", algorithm="ring")
     notes = uncompressed - sum(2 * (group.size - 1) * 4 * int(np.prod(shape)) for shape in SHAPES)
-    assert of_a_step(algorithm="ring", **asked(name)) - notes == expected
+    assert sent_in_a_step(group, algorithm="ring", **asked(name)) - notes == by_formula(name, group.size)
+
+
+@pytest.fixture
+def nodes(group: Group) -> Iterator[Group]:
+    """Two nodes; of three ranks one has two."""
+    placed = Group(SeveralNodes(group.comm.split(0, group.rank)))
+    yield placed
+    placed.close()
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("read_gradients", [True, False])
+@pytest.mark.parametrize("name", LOSSY)
+def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool) -> None:
+    model = trained(nodes, 5, read_gradients=read_gradients, **asked(name))
+    plan, found = distribution_of(model, "").plan, weights(model)
+    assert plan.gradient_sync.description == f"node_shared (2 nodes, {name} between them)"
+    assert len(set(nodes.comm.gather_objects(found.tobytes()))) == 1
+    residuals = [its for its in plan.state() if its.endswith("/residual")]
+    assert sum(nodes.comm.gather_objects(len(residuals))) == 2 * 2, "one for each node and bucket"
+    before = weights(make_model())
+    if name in BY_ALL_REDUCE:  # linear, so it does not matter who compresses
+        expected, most = trained(nodes, 5, gradient_sync="replicated", **asked(name)), 1e-4
+    elif name in NEARLY_LOSSLESS:  # each rank counts equally, however many its node has
+        expected, most = trained(nodes, 5), NEARLY_LOSSLESS[name]
+    else:
+        return
+    assert np.linalg.norm(found - weights(expected)) <= most * np.linalg.norm(weights(expected) - before)
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("name", LOSSY)
+def test_a_node_sends_as_much_as_a_single_rank(nodes: Group, name: str) -> None:
+    trained(nodes, 1)  # nodes send some bytes once, when the group first needs shared memory
+    notes = sent_in_a_step(nodes) - sum(2 * (nodes.num_nodes - 1) * 4 * int(np.prod(shape)) for shape in SHAPES)
+    assert sent_in_a_step(nodes, **asked(name)) - notes == by_formula(name, nodes.num_nodes)
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("name", ["top_k", "sign"])
+def test_what_nodes_have_not_sent_is_in_their_errors(nodes: Group, name: str) -> None:
+    """Of one step of SGD, whose change of the weights is the mean times the learning rate."""
+    model, exact = trained(nodes, 1, lr=1.0, **asked(name)), trained(nodes, 1, lr=1.0)
+    state = distribution_of(model, "").plan.state()
+    lengths = (sum(int(np.prod(shape)) for shape in SHAPES[1:]), int(np.prod(SHAPES[0])))
+    errors = [state.get(f"gradient_sync/{number}/residual", np.zeros(its, "f4")) for number, its in enumerate(lengths)]
+    owed = nodes.all_reduce(np.concatenate(errors)) / nodes.num_nodes
+    in_buckets = zip(reversed([*model.parameters()]), reversed([*exact.parameters()]), strict=True)
+    missing = np.concatenate([(its - right).detach().numpy().reshape(-1) for its, right in in_buckets])
+    assert np.abs(owed).max() > 1e-2
+    np.testing.assert_allclose(owed, missing, atol=1e-6)
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +186,17 @@ def test_it_learns_as_well_as_without(group: Group, digits: tuple[torch.Tensor, 
 
 @pytest.mark.parametrize("strategy", ["all_reduce", "central", "parameter_server"])
 def test_where_no_step_is_made_what_was_owed_still_is(group: Group, strategy: str) -> None:
-    model = trained(group, 1, strategy=strategy, **asked("top_k"))
+    assert is_owed_after_a_dropped_step(trained(group, 1, strategy=strategy, **asked("top_k")))
+
+
+@pytest.mark.min_ranks(2)
+def test_where_nodes_make_no_step_what_they_owed_still_is(nodes: Group) -> None:
+    is_owed = is_owed_after_a_dropped_step(trained(nodes, 1, **asked("top_k")))
+    assert is_owed == nodes.nodes.is_leader
+
+
+def is_owed_after_a_dropped_step(model: torch.nn.Module) -> bool:
+    """Whether this rank has compression errors; asserts that a step that is dropped leaves them unchanged."""
     distribution = distribution_of(model, "")
 
     def owed() -> dict[str, np.ndarray]:
@@ -135,6 +205,6 @@ def test_where_no_step_is_made_what_was_owed_still_is(group: Group, strategy: st
     before = owed()
     torch.nn.functional.cross_entropy(model(torch.ones(8, 32)), torch.arange(8)).backward()
     distribution.drop_step()
-    assert any(its.any() for its in before.values())
     for name, its in owed().items():
         np.testing.assert_array_equal(its, before[name], err_msg=name)
+    return any(its.any() for its in before.values())

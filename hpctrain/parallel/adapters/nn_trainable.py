@@ -55,7 +55,7 @@ class NnTrainable:
             )
             for name, p in self._named
         ]
-        self._cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.overlaps_backward)
+        self._cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.fewest_buckets)
         self._weights: list[tuple[Any, Any, Any]] = []  # a parameter, its value as the model sees it, and its own array
         self._in_pass = False  # whether a backward pass is running
         self._are_means = False  # whether gradients were averaged, and no pass came since

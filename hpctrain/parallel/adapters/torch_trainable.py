@@ -83,7 +83,7 @@ class TorchTrainable:
             )
             for name, p in named
         ]
-        cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.overlaps_backward)
+        cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.fewest_buckets)
         in_order = {
             slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop)
             for number, slots in enumerate(cuts)

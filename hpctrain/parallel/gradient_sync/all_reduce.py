@@ -17,7 +17,12 @@ from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.segments import segments
 from hpctrain.parallel.averaging import CompressedMean, GroupCollectives
-from hpctrain.parallel.gradient_sync.gradient_sync import NUM_CHANNELS, BucketQueue, PrivateGradientBuffers
+from hpctrain.parallel.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
+    NUM_CHANNELS,
+    BucketQueue,
+    PrivateGradientBuffers,
+)
 from hpctrain.parallel.trainable import Notes
 from hpctrain.parallel.weight_partition import NodeSlices
 
@@ -56,6 +61,7 @@ class BackwardAllReduce(PrivateGradientBuffers):
     """
 
     overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
 
     def __init__(self, group: Group) -> None:
         super().__init__(group)

@@ -17,6 +17,8 @@ from hpctrain.parallel.trainable import Notes, Places, Trainable
 
 T = TypeVar("T")
 NUM_CHANNELS = 4  # ranks that compute answer late; several channels keep the link between nodes busy meanwhile
+# On four hosts with 100 Mbit/s, a step with 4 MB of gradients took 781 ms with one bucket, and 702 with 16.
+BUCKETS_IN_BACKWARD = 16
 
 
 class TemporaryBuffers(Protocol):
@@ -40,12 +42,16 @@ class GradientSync(Protocol):
 
     Attributes:
         overlaps_backward: whether buffers are sent in `start`, during the backward pass, and not in `finish`.
+        fewest_buckets: into how many buckets a small model is cut, so that most are sent before backward ends.
         is_reproducible: whether the sum is bitwise identical for any number of ranks. Then nothing else in the model
             may depend on which rank has which sample.
+        has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
     """
 
     overlaps_backward: bool
+    fewest_buckets: int
     is_reproducible: bool
+    has_node_state: bool
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers | None:
@@ -116,7 +122,9 @@ class StatelessGradientSync:
     """Default implementations of `GradientSync`: after backward, each rank gets the mean for all weights."""
 
     overlaps_backward = False
+    fewest_buckets = 1
     is_reproducible = False
+    has_node_state = False
 
     def __init__(self, group: Group) -> None:
         self._group = group

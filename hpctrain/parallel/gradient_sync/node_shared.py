@@ -4,7 +4,7 @@
     rank 1's gradient buffer  [ a1 | b1 ]      rank 1: b = b0 + b1, and updates the weights of slice b
 
 If the node has several NUMA domains, slices are first summed within each (`collectives/numa_domains.py`). With several
-nodes they are then exchanged between nodes, during backward.
+nodes they are then exchanged between nodes, during backward, and may be compressed for this.
 """
 
 from __future__ import annotations
@@ -22,7 +22,14 @@ from hpctrain.comm.communicator import Steps
 from hpctrain.comm.fence import Fence
 from hpctrain.comm.operation import Op
 from hpctrain.formatting import count
-from hpctrain.parallel.gradient_sync.gradient_sync import NUM_CHANNELS, BucketQueue, StatelessGradientSync
+from hpctrain.job.settings import Parallel
+from hpctrain.parallel.averaging import BackgroundCollectives, CompressionErrors
+from hpctrain.parallel.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
+    NUM_CHANNELS,
+    BucketQueue,
+    StatelessGradientSync,
+)
 from hpctrain.parallel.memory import NodeMemory
 from hpctrain.parallel.trainable import Notes, Places
 from hpctrain.parallel.weight_partition import NodeSlices
@@ -101,6 +108,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
     """
 
     overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
 
     def __init__(self, group: Group, slices: NodeSlices) -> None:
         super().__init__(group, slices)
@@ -124,15 +132,19 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
 
     def _exchange(self, number: int, channel: int) -> Steps[None]:
         """Sum this rank's slice over the node and then over the nodes, in place. In the background."""
-        full = self._full[number]
-        yield Condition(lambda: all(rank[0] > self._rounds for rank in full))
-        Fence()()
-        buffers = self._gradient_buffers[number]
+        buffers = yield from self._filled(number)
         mine = self._slices.of(buffers[0])
         sources = [buffer[mine] for buffer in buffers]
         total = sources[self._group.local_rank]
         combine(sources, total, Op.MEAN, self._group.size)
         yield from ring_steps(self._channels[channel], total, Op.SUM)
+
+    def _filled(self, number: int) -> Steps[list[np.ndarray]]:
+        """The buffers with this number of all ranks of the node, when all are full."""
+        full = self._full[number]
+        yield Condition(lambda: all(rank[0] > self._rounds for rank in full))
+        Fence()()
+        return self._gradient_buffers[number]
 
     def finish(self, notes: Notes) -> None:
         """Start the remaining buckets, and wait for all."""
@@ -155,3 +167,45 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
                 for buffer, cut in zip(buffers, self._slices.all_owned(mine.size, mine.itemsize), strict=True):
                     mine[cut] = buffer[cut]
             self._group.nodes.barrier()
+
+
+class CompressedNodeSharedGradients(CompressionErrors, HierarchicalNodeSharedGradients):
+    """Implements `GradientSync` for several nodes: the sum of each node is compressed, and sent during backward.
+
+        node A  rank 0: buckets 0, 2     rank 1: buckets 1, 3      a leader sums a bucket over the node, compresses ...
+                   │                        │
+        node B  rank 2: buckets 0, 2     rank 3: buckets 1, 3      ... and averages it with its leaders elsewhere
+
+    So a node compresses each gradient once, and sends as much as a single rank would. Leaders take whole buckets
+    instead of slices, because PowerSGD needs whole matrices. Compression errors belong to the node. For compressors
+    that are linear (powersgd, random_k), the mean is the same as if each rank had compressed its own gradients.
+    """
+
+    has_node_state = True
+    fewest_buckets = 2  # payloads are short, and each message takes processor time: see docs/decisions/compression.md
+
+    def __init__(self, group: Group, slices: NodeSlices, settings: Parallel, seed: int) -> None:
+        CompressionErrors.__init__(self, settings, seed)
+        HierarchicalNodeSharedGradients.__init__(self, group, slices)
+        self._leaders = [BackgroundCollectives(channel) for channel in self._channels]
+        self._places: list[Places] = []
+        self.description = f"node_shared ({group.num_nodes} nodes, {settings.compression} between them)"
+
+    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
+        """Allocates memory of this rank that the others of the node can read and write."""
+        self._places.append(places)
+        return super().allocate(like, length, places)
+
+    def _exchange(self, number: int, channel: int) -> Steps[None]:
+        """On its leader: average a bucket, and write each slice into the buffer of its owner. In the background."""
+        group = self._group
+        if number % self._slices.num_owners != group.local_rank:
+            return
+        buffers = yield from self._filled(number)
+        total = buffers[group.local_rank]
+        # With this divisor the mean over nodes is that over ranks, also if nodes have different numbers of them.
+        combine(buffers, total, Op.MEAN, group.size / group.num_nodes)
+        yield from self.feedback(number, total, self._places[number]).average(total, self._leaders[channel])
+        for buffer, cut in zip(buffers, self._slices.all_owned(total.size, total.itemsize), strict=True):
+            if buffer is not total:
+                buffer[cut] = total[cut]

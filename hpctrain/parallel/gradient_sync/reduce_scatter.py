@@ -27,6 +27,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.layout.segments import segments
 from hpctrain.parallel.gradient_sync.all_reduce import CompressedGradients
 from hpctrain.parallel.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
     BucketQueue,
     PrivateGradientBuffers,
     StatelessGradientSync,
@@ -100,6 +101,7 @@ class BackwardReduceScatter(StatelessGradientSync):
     """
 
     overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
     last_for_step = False
 
     def __init__(self, group: Group, shards: DisjointPartition) -> None:

@@ -6,6 +6,7 @@ import pytest
 from hpctrain.compress.build import build_compressor
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.strategy_of import planned_strategy, strategy_of
+from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 
@@ -107,6 +108,16 @@ def test_of_a_job_that_has_not_run(settings: list[str], shares_memory: bool) -> 
     """What no cost model supports counts as a plain all-reduce."""
     job = load_job(None, settings)
     assert planned_strategy(job, several_nodes=False, on_gpus=False) == (Strategy("all_reduce"), shares_memory)
+
+
+def test_several_nodes_compress_their_sums() -> None:
+    """Four nodes gather four payloads, however many ranks they have."""
+    strategy, shares_memory = planned_strategy(load_job(None, ["parallel.compression=int8"]), True, on_gpus=False)
+    assert shares_memory
+    assert strategy.overlaps
+    for ranks_per_node in (1, 8):
+        traffic = strategy.traffic(Allocation(4 * ranks_per_node, ranks_per_node), 1e6)
+        assert traffic.between.num_bytes + traffic.queued_bytes == pytest.approx(3 * strategy.sent_share * 1e6)
 
 
 def test_a_reproducible_job_adds_up_its_micro_batches() -> None:

@@ -39,6 +39,6 @@ def test_the_last_parameters_come_first_because_backward_makes_their_gradients_f
 def test_gradients_of_a_small_model_are_sent_in_several_parts_during_backward() -> None:
     parameters = [BucketParameter(str(index), 2**16, 4, "float32") for index in range(16)]  # 256 KiB each
     assert len(cut_buckets(parameters, 2**22)) == 1
-    assert len(cut_buckets(parameters, 2**22, sent_in_backward=True)) == 16
-    assert len(cut_buckets(parameters[:1] * 64, 2**22, sent_in_backward=True)) == 16  # not more of a larger model
-    assert len(cut_buckets(parameters, 2**19, sent_in_backward=True)) == 16
+    assert len(cut_buckets(parameters, 2**22, fewest=16)) == 16
+    assert len(cut_buckets(parameters[:1] * 64, 2**22, fewest=16)) == 16  # not more of a larger model
+    assert len(cut_buckets(parameters, 2**19, fewest=16)) == 16
