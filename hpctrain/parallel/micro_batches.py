@@ -5,9 +5,9 @@ With one stage this is gradient accumulation; `gradient_sync/gradient_sync.py` c
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import chain
 from typing import Any, Protocol
 
 from hpctrain.errors import HpctrainError
@@ -93,11 +93,11 @@ class MicroBatches:
         self._passes: dict[tuple[int, int], Any] = {}  # passes in progress, by chunk and micro-batch
         self._arrays: dict[Data, Any] = {}  # arrays computed here and not used yet
         self._arrivals: dict[Data, Arrival] = {}
-        self._left: deque[Instruction] = deque()  # instructions, from the current one on
+        self._left: Iterator[Instruction] = iter(())  # instructions that an exception has prevented
         self.metrics: dict[int, tuple[Sequence[Any], int]] = {}
 
     def run(self, schedule: Iterable[Instruction]) -> None:
-        """Execute the instructions of the schedule. All ranks."""
+        """Execute the instructions of the schedule, each before the next is taken, so it can time them. All ranks."""
         methods: Mapping[type[Any], Callable[[Any], None]] = {
             Forward: self._forward,
             Backward: self._backward,
@@ -107,11 +107,15 @@ class MicroBatches:
             Send: self._send,
             Receive: self._receive,
         }
-        self._left.extend(schedule)
+        self._left = iter(schedule)
         with self._gathered():
-            while self._left:
-                methods[type(self._left[0])](self._left[0])
-                self._left.popleft()
+            for its in self._left:
+                try:
+                    methods[type(its)](its)
+                except BaseException:
+                    if not isinstance(its, Reduce):  # which raises on all ranks that average
+                        self._left = chain([its], self._left)
+                    raise
         self._messages.finish()
 
     def cancel(self) -> None:
@@ -119,8 +123,6 @@ class MicroBatches:
 
         Those stages get CommunicationError, and must call this too.
         """
-        if self._left and isinstance(self._left[0], Reduce):  # raised on all ranks that average
-            self._left.popleft()
         for its in self._left:
             if isinstance(its, Send) and len(self._batches[its.data.micro_batch]):
                 self._messages.cancel(its.data, its.peer)
