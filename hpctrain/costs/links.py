@@ -24,19 +24,21 @@ class Link:
     """alpha: seconds for each step. beta: seconds for each byte.
 
     spread: repeated timings gave at least and at most this many times these values.
+    overhead: seconds of a rank's processor to send a message and receive one in the background; 0 if unknown.
     """
 
     alpha: float
     beta: float
     spread: tuple[float, float] = (1.0, 1.0)
+    overhead: float = 0.0
 
     def seconds(self, num_bytes: float) -> float:
         """Seconds of one step with this number of bytes."""
         return self.alpha + self.beta * num_bytes
 
     def taking(self, times: float) -> Link:
-        """The same link with its seconds multiplied by this factor."""
-        return Link(times * self.alpha, times * self.beta)
+        """The same link with the seconds of its steps multiplied by this factor."""
+        return Link(times * self.alpha, times * self.beta, overhead=self.overhead)
 
 
 @dataclass(frozen=True)

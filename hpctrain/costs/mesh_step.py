@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from math import inf
+from operator import add
 
 import numpy as np
 
@@ -150,7 +151,12 @@ class MeshStep:
         ]
         times = times_of(costs, self.chunks, lambda num_bytes: 0.0)
         message = [self._message_seconds(chunk) for chunk in range(len(self.chunks) - 1)]
-        return Simulation(self.schedule).run(replace(times, message=message))
+        crosses = [any(source != dest for source, dest in self._ways(chunk)) for chunk in range(len(message))]
+        overhead = _known(self.links.between).overhead if any(crosses) else 0.0
+        # of each pass of a chunk that gets its inputs from another node, or sends its outputs there
+        overheads = [overhead * any(crosses[max(0, chunk - 1) : chunk + 1]) for chunk in range(len(self.chunks))]
+        forward, backward = ([*map(add, its, overheads)] for its in (times.forward, times.backward_input))
+        return Simulation(self.schedule).run(replace(times, forward=forward, backward_input=backward, message=message))
 
     @property
     def _crowding(self) -> float:
@@ -161,7 +167,8 @@ class MeshStep:
     def pass_seconds(self) -> float:
         """Seconds until the last pass is done; longer than the timeline if ranks of a node have to share cores.
 
-        All ranks are then slower by the same factor, so the order of passes does not change.
+        All ranks then compute more slowly by the same factor, so the order of passes does not change. Exchanges inside
+        passes take no longer: links are timed while all ranks use them.
         """
         stages = np.repeat(range(self.num_stages), [*map(len, self.timeline.stages)])
         spans = np.array([(its.begin, its.end) for intervals in self.timeline.stages for its in intervals])
@@ -171,7 +178,9 @@ class MeshStep:
         np.add.at(changes, (begins, stages), 1)
         np.add.at(changes, (ends, stages), -1)
         computing = (changes.cumsum(0)[:-1] @ self._on_nodes.ranks_of_stages.T).max(1)
-        return float(np.diff(times) @ np.maximum(1.0, computing / self.ranks_at_once))
+        delay = np.diff(times) @ np.maximum(0.0, computing / self.ranks_at_once - 1)
+        exchanging = self.exchange_seconds * self.num_stages / np.diff(spans).sum()
+        return float(times[-1] - times[0] + (1 - exchanging) * delay)
 
     @property
     def exchange_seconds(self) -> float:
@@ -296,7 +305,8 @@ class MeshStep:
         seconds = self._seconds(self._traffic(stage), self._on_nodes.sharing[stage])
         if self.strategy.overlaps and self.num_stages == 1:
             last = self.timeline.stages[0][-1]
-            seconds = max(0.0, seconds - HIDDEN_SHARE * self._crowding * (last.end - last.begin))
+            exchanging = sum(self._exchanging(its.exchanges[1]) for its in self.costs)
+            seconds = max(0.0, seconds - HIDDEN_SHARE * self._crowding * (last.end - last.begin - exchanging))
         return seconds + max(
             self._seconds(self._traffic_of_experts(ranks), ranks.ranks_per_node)
             for ranks in self._on_nodes.allocations[self._parts_axis]

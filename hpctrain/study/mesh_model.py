@@ -144,6 +144,9 @@ def _links(timed: Sequence[Links]) -> Links:
 
     def middle(links: Sequence[Link | None]) -> Link | None:
         known = [its for its in links if its]
-        return Link(median(its.alpha for its in known), median(its.beta for its in known)) if known else None
+        if not known:
+            return None
+        alpha, beta, overhead = map(median, zip(*((its.alpha, its.beta, its.overhead) for its in known), strict=True))
+        return Link(alpha, beta, overhead=overhead)
 
     return Links(*(middle([getattr(its, name) for its in timed]) for name in ("messages", "shared", "between")))

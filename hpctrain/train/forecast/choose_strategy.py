@@ -31,7 +31,7 @@ from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
 
 _CLOSE = 0.05  # fraction of a step: with less to gain, no other mesh is considered
-_MOST_LONGER = 1.5  # factor of the shortest step, above which no simpler one is taken, however uncertain it is
+_MOST_LONGER = 1.1  # factor of the shortest step, above which no simpler one is taken, however uncertain it is
 _MOST_ROWS = 8
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
 from statistics import median
@@ -20,11 +20,13 @@ from hpctrain.errors import SharedMemoryError
 from hpctrain.launch.host import cpu_model
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.partners import steps_to_reach
+from hpctrain.layout.segments import segments
 
 _LONG_BYTES = 1 << 21  # some networks carry the first few hundred kB faster than what follows
+_MESSAGE_BYTES = 1 << 18  # typical activations of a micro-batch
 _SECONDS = 0.2  # approximate time for each measurement, unless the minimum number of repetitions takes longer
 _FEWEST_TIMES, _MOST_TIMES = 4, 20  # repetitions after the first, which sets up connections
-_WIDTH, _PRODUCTS = 256, 10  # size and number of products of matrices that fit into the caches
+_WIDTH, _PRODUCTS = 256, 25  # size and number of products of matrices that fit into the caches
 
 
 @dataclass(frozen=True)
@@ -67,6 +69,8 @@ def time_nodes(group: Group, num_gpus: int = 0) -> NodeModel:
     `num_gpus`: of a node, if ranks compute on GPUs.
     """
     between, inside = time_link(group), None
+    if group.num_nodes > 1:
+        between = replace(between, overhead=_time_overhead(group, between.seconds(_MESSAGE_BYTES)))
     node = group.split(group.node)
     if node.size > 1:
         inside = Links(between if group.num_nodes == 1 else time_link(node), _time_memory(node))
@@ -81,16 +85,36 @@ def time_link(ring: Group) -> Link:
     after, before = (ring.rank + 1) % ring.size, (ring.rank - 1) % ring.size
 
     def pass_on(num_bytes: int) -> Callable[[], None]:
-        sent, received = np.zeros(num_bytes, np.uint8), np.empty(num_bytes, np.uint8)
+        # In segments, like gradients. MPI announces a longer message first, and with two ranks the answer may queue
+        # behind the message in the other direction, which doubles the time.
+        sent, received = segments(np.zeros(num_bytes, np.uint8)), segments(np.empty(num_bytes, np.uint8))
 
         def once() -> None:
-            sending = ring.send_async(sent, after)
-            ring.recv(received, before)
-            sending.wait()
+            departures = [ring.send_async(its, after) for its in sent]
+            for its in received:
+                ring.recv(its, before)
+            for departure in departures:
+                departure.wait()
 
         return once
 
     return _link(_time(ring, pass_on(1)), _time(ring, pass_on(_LONG_BYTES)), 1, _LONG_BYTES)
+
+
+def _time_overhead(ring: Group, seconds: float) -> float:
+    """`Link.overhead` of the rank that needs most, for messages that take about these `seconds`. All ranks."""
+    sent, received = np.zeros(_MESSAGE_BYTES, np.uint8), np.empty(_MESSAGE_BYTES, np.uint8)
+    used = []
+    for _ in range(_FEWEST_TIMES + 1):
+        ring.barrier()
+        begin = time.process_time()
+        arrival = ring.recv_async(received, (ring.rank - 1) % ring.size)
+        departure = ring.send_async(sent, (ring.rank + 1) % ring.size)
+        time.sleep(2 * seconds)  # like a rank that computes meanwhile; waiting for the message would poll
+        arrival.wait()
+        departure.wait()
+        used.append(time.process_time() - begin)
+    return max(ring.comm.gather_objects(min(used)))
 
 
 def _time_memory(node: Group) -> Link | None:
@@ -134,7 +158,12 @@ def _ranks_at_once(group: Group) -> tuple[float, tuple[float, float]]:
     """If ranks share cores, also with other nodes that are containers, all of them are slower."""
     alone = median(_time(group.alone(), _multiply)) if group.rank == 0 else 0.0
     group.comm.idle_barrier()  # meanwhile the other ranks leave the cores idle
-    together, spread = median_and_spread(_time(group, _multiply))
+
+    def on_all() -> None:
+        _multiply()
+        group.barrier()  # else a rank that gets its core late would start its clock late, and time only its own turn
+
+    together, spread = median_and_spread(_time(group, on_all))
     return group.local_size * min(1.0, group.comm.gather_objects(alone)[0] / together), spread
 
 

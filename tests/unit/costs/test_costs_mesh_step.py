@@ -152,6 +152,26 @@ def test_stages_are_slower_while_several_compute() -> None:
     assert between.pass_seconds == pytest.approx(step.timeline.makespan + 0.25 * both)
 
 
+def test_ranks_that_share_cores_do_not_wait_longer_for_the_network() -> None:
+    """Counted like computing, the sums of tensor=4 on four hosts with 100 Mbit/s were forecast twice as long."""
+    block = replace(BLOCK, exchanges=((Sum("tensor", 10),), (Sum("tensor", 30),)))
+    whole = {"schedule": accumulate(3), "chunks": [range(3)], "costs": [block] * 3}
+    step = step_of(ORDER, **whole, mesh=Mesh({"tensor": 2, "pipeline": 1, "data": 2}), ranks_at_once=1)
+    assert step.exchange_seconds > 0
+    assert step.pass_seconds == pytest.approx(2 * 3 * 3 * 4 + step.exchange_seconds)
+
+
+def test_messages_between_nodes_take_time_from_the_passes_of_both_stages() -> None:
+    busy = replace(LINKS, between=replace(LINKS.between, overhead=0.25))
+    lengths = [
+        [its.end - its.begin for stage in step_of(ORDER, links=links).timeline.stages for its in stage]
+        for links in (LINKS, busy)
+    ]
+    assert lengths[1] == pytest.approx([its + 0.25 for its in lengths[0]])
+    on_a_node = ["tensor", "pipeline", "data"]
+    assert step_of(on_a_node, links=busy).timeline == step_of(on_a_node).timeline
+
+
 def test_a_whole_model_sums_its_gradients_during_the_last_backward_pass() -> None:
     mesh = Mesh({"pipeline": 1, "data": 4, "tensor": 1})
     whole = {"mesh": mesh, "schedule": accumulate(1), "chunks": [range(3)]}

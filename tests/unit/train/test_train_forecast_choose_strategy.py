@@ -88,7 +88,7 @@ def test_stages_where_weights_are_large_and_the_network_slow() -> None:
 
 def test_the_simplest_whose_interval_meets_that_of_the_shortest() -> None:
     """With timings that differ by much, nobody knows whether stages are faster."""
-    link = Link(1e-5, 2e-8)
+    link = Link(1e-5, 1.4e-8)  # data parallelism takes 1.08 times as long
     sure = chosen(between=link, nodes=4)
     assert sure.taken.degrees != (4, 1, 1, 1)
     assert sent_bytes(next(its for its in sure.options if its.degrees[-1] == 4).step)[1] > 0  # sums of activations
@@ -105,7 +105,7 @@ def test_a_simple_one_that_takes_much_longer_is_not_taken_because_timings_are_un
     choice = chosen(between=SLOW, nodes=4, costs=Given(replace(SAMPLE, spread=(0.1, 100))))
     plain = next(its for its in choice.options if its.degrees == (4, 1, 1, 1))
     assert plain.step.intervals[0][0] < choice.options[0].step.intervals[0][1]
-    assert choice.taken.step.seconds <= 1.5 * choice.options[0].step.seconds < plain.step.seconds
+    assert choice.taken.step.seconds <= 1.1 * choice.options[0].step.seconds < plain.step.seconds
 
 
 def test_links_that_nobody_knows_well_are_the_same_for_all() -> None:
