@@ -75,10 +75,10 @@ class BackwardAllReduce(PrivateGradientBuffers):
         self._queue.fill(number, len(self._gradient_buffers))
 
     def finish(self, notes: Notes) -> None:
-        """Start the remaining buffers, and wait for all."""
+        """Sum the notes while buffers are sent; start the remaining ones, and wait for all."""
+        self._group.all_reduce(notes, Op.SUM)
         with self._group.traffic.timed():
             self._queue.finish(len(self._gradient_buffers))
-        self._group.all_reduce(notes, Op.SUM)
 
     def _exchange(self, number: int, channel: int) -> Steps[None]:
         """Average a buffer over all ranks, in place. In the background."""

@@ -147,21 +147,20 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
         return self._gradient_buffers[number]
 
     def finish(self, notes: Notes) -> None:
-        """Start the remaining buckets, and wait for all."""
+        """Start the remaining buckets, and wait for all. The notes are summed meanwhile."""
+        for number, full in enumerate(self._full):
+            if full[self._group.local_rank][0] <= self._rounds:
+                self.start(number)
+        self._group.all_reduce(notes, Op.SUM)
         with self._group.traffic.timed():
-            for number, full in enumerate(self._full):
-                if full[self._group.local_rank][0] <= self._rounds:
-                    self.start(number)
             self._queue.finish(len(self._gradient_buffers))
             self._rounds += 1
-        # Called after all ranks have arrived, because a rank that waits in it would occupy a core that others need.
-        self._group.all_reduce(notes, Op.SUM)
+            self._group.nodes.barrier()  # until then, other ranks of the node use this rank's buffers
 
     def finish_everywhere(self, notes: Notes) -> None:
         """Also copy the slices of the other ranks from their gradient buffers."""
         self.finish(notes)
         with self._group.traffic.timed():
-            self._group.nodes.barrier()
             for buffers in self._gradient_buffers:
                 mine = buffers[self._group.local_rank]
                 for buffer, cut in zip(buffers, self._slices.all_owned(mine.size, mine.itemsize), strict=True):
