@@ -146,8 +146,7 @@ class StrategyChoice:
             return "taken"
         if option.memory_bytes > self.free_bytes:
             return "too much memory"
-        shortest = next(its for its in self.options if its.memory_bytes <= self.free_bytes)
-        if not option.may_be_as_fast_as(shortest):
+        if option.step.seconds > self.taken.step.seconds:
             return "slower"
         return "as fast, less simple" if is_exact(option.job.parallel) else "as fast, not exact"
 
@@ -300,9 +299,9 @@ def _open_cut(job: Job, asked: Job) -> Job:
 
 
 def _take(options: Sequence[StrategyOption], free: float, reason: str) -> StrategyChoice:
-    """The simplest option that may be as fast as the fastest; if none fits into memory, the one that needs least.
+    """The fastest option, unless one on the job's own mesh may be as fast; if none fits into memory, the smallest.
 
-    Exact ones are preferred. `options`: the simplest first.
+    Exact ones are preferred. `options`: the simplest first, which has that mesh.
     """
     fitting = [its for its in options if its.memory_bytes <= free]
     fastest_first = tuple(sorted(options, key=lambda its: its.step.seconds))
@@ -311,8 +310,9 @@ def _take(options: Sequence[StrategyOption], free: float, reason: str) -> Strate
         return StrategyChoice(taken, fastest_first, free, f"none fits into {size(free)}, and it needs the least memory")
     shortest = min(fitting, key=lambda its: its.step.seconds)
     as_short = [its for its in fitting if its.may_be_as_fast_as(shortest)]
+    as_short.sort(key=lambda its: 0.0 if its.degrees == options[0].degrees else its.step.seconds)
     taken = max(as_short, key=lambda its: is_exact(its.job.parallel))  # the first of the best
     if not reason:
         others = f"the simplest of {len(as_short)} that are equally fast within their uncertainty"
-        reason = "its step is the shortest" if len(as_short) == 1 else others
+        reason = "its step is the shortest" if taken is shortest else others
     return StrategyChoice(taken, fastest_first, free, reason)

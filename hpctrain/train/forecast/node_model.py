@@ -23,7 +23,7 @@ from hpctrain.layout.partners import steps_to_reach
 from hpctrain.layout.segments import segments
 
 _LONG_BYTES = 1 << 21  # some networks carry the first few hundred kB faster than what follows
-_MESSAGE_BYTES = 1 << 18  # typical activations of a micro-batch
+_MESSAGE_BYTES = 1 << 14  # for `Link.overhead`; with longer ones on a slow link, it would mostly count polling
 _SECONDS = 0.2  # approximate time for each measurement, unless the minimum number of repetitions takes longer
 _FEWEST_TIMES, _MOST_TIMES = 4, 20  # repetitions after the first, which sets up connections
 _WIDTH, _PRODUCTS = 256, 25  # size and number of products of matrices that fit into the caches

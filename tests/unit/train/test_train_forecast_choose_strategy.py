@@ -101,6 +101,15 @@ def test_the_simplest_whose_interval_meets_that_of_the_shortest() -> None:
     assert "as fast, less simple" in str(unsure)
 
 
+def test_among_other_meshes_none_is_simpler() -> None:
+    """A schedule that is some percent faster is taken, also if that is uncertain."""
+    choice = chosen(between=SLOW, nodes=4, costs=Given(replace(SAMPLE, spread=(0.6, 1.7))))
+    assert choice.options[1].may_be_as_fast_as(choice.options[0])
+    assert choice.taken is choice.options[0]
+    assert choice.taken.job.parallel.schedule != "1f1b"
+    assert choice.reason == "its step is the shortest"
+
+
 def test_a_simple_one_that_takes_much_longer_is_not_taken_because_timings_are_uncertain() -> None:
     choice = chosen(between=SLOW, nodes=4, costs=Given(replace(SAMPLE, spread=(0.1, 100))))
     plain = next(its for its in choice.options if its.degrees == (4, 1, 1, 1))
