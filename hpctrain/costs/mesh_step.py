@@ -78,6 +78,7 @@ class MeshStep:
         sums_centrally: whether a single rank of "tensor" adds up activations.
         shared_bytes: of the weights that all ranks of "experts" have, and whose gradients they add up.
         overhead: seconds of a rank's step besides its passes and its update.
+        on_one_machine: whether nodes are containers that share cores, so that an idle node leaves them to the others.
     """
 
     mesh: Mesh
@@ -93,6 +94,7 @@ class MeshStep:
     sums_centrally: bool = False
     shared_bytes: float = 0.0
     overhead: float = 0.0
+    on_one_machine: bool = False
 
     @property
     def num_stages(self) -> int:
@@ -177,7 +179,11 @@ class MeshStep:
         changes = np.zeros((len(times), self.num_stages))
         np.add.at(changes, (begins, stages), 1)
         np.add.at(changes, (ends, stages), -1)
-        computing = (changes.cumsum(0)[:-1] @ self._on_nodes.ranks_of_stages.T).max(1)
+        is_computing = changes.cumsum(0)[:-1]  # (periods, stages)
+        if self.on_one_machine:
+            computing = self.ranks_per_node * is_computing.mean(1)
+        else:
+            computing = (is_computing @ self._on_nodes.ranks_of_stages.T).max(1)
         delay = np.diff(times) @ np.maximum(0.0, computing / self.ranks_at_once - 1)
         exchanging = self.exchange_seconds * self.num_stages / np.diff(spans).sum()
         return float(times[-1] - times[0] + (1 - exchanging) * delay)

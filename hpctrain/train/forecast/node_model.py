@@ -17,7 +17,7 @@ from hpctrain.collectives.tuning.tuning import Tuning
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.errors import SharedMemoryError
-from hpctrain.launch.host import cpu_model
+from hpctrain.launch.host import boot_id, cpu_model
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.partners import steps_to_reach
 from hpctrain.layout.segments import segments
@@ -40,6 +40,7 @@ class NodeModel:
         ranks_at_once: number of ranks that can compute at the same time on a node at full speed; by default all.
         spread: repeated timings of ranks that compute at the same time gave at least and at most this many times the
             time that follows from `ranks_at_once`.
+        on_one_machine: whether there are several, which are containers on one machine and share its cores.
     """
 
     ranks_per_node: int
@@ -47,6 +48,7 @@ class NodeModel:
     inside: Links | None = None
     ranks_at_once: float = inf
     spread: tuple[float, float] = (1.0, 1.0)
+    on_one_machine: bool = False
 
     @cached_property
     def links(self) -> Links:
@@ -77,7 +79,9 @@ def time_nodes(group: Group, num_gpus: int = 0) -> NodeModel:
     node.close()
     if num_gpus:
         return NodeModel(group.local_size, between, inside, num_gpus)
-    return NodeModel(group.local_size, between, inside, *_ranks_at_once(group))
+    kernels = {*group.comm.gather_objects(boot_id())}
+    on_one_machine = group.num_nodes > 1 and len(kernels) == 1 and "" not in kernels
+    return NodeModel(group.local_size, between, inside, *_ranks_at_once(group), on_one_machine)
 
 
 def time_link(ring: Group) -> Link:

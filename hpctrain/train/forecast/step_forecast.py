@@ -63,6 +63,7 @@ def forecast(
         nodes.spread,
         sums_centrally=job.parallel.tensor_communication != "distributed",
         overhead=overhead,
+        on_one_machine=nodes.on_one_machine,
     )
 
 

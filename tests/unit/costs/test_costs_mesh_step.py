@@ -152,6 +152,17 @@ def test_stages_are_slower_while_several_compute() -> None:
     assert between.pass_seconds == pytest.approx(step.timeline.makespan + 0.25 * both)
 
 
+def test_nodes_on_one_machine_leave_its_cores_to_each_other() -> None:
+    """Two containers on one core are like two ranks on one: a stage is only slower while the other computes."""
+    quick = Links(Link(0, 0), Link(0, 0), Link(0, 0))
+    mesh = Mesh({"data": 1, "pipeline": 2, "tensor": 1})
+    apart = step_of(ORDER, mesh=mesh, links=quick, ranks_per_node=1, ranks_at_once=0.5)
+    assert apart.pass_seconds == pytest.approx(2 * apart.timeline.makespan)
+    assert replace(apart, on_one_machine=True).pass_seconds == pytest.approx(
+        3 * 3 * 4
+    )  # micro-batches, blocks, seconds
+
+
 def test_ranks_that_share_cores_do_not_wait_longer_for_the_network() -> None:
     """Counted like computing, the sums of tensor=4 on four hosts with 100 Mbit/s were forecast twice as long."""
     block = replace(BLOCK, exchanges=((Sum("tensor", 10),), (Sum("tensor", 30),)))
