@@ -58,6 +58,6 @@ def draw(cells: Sequence[Cell], path: Path) -> None:
         axes.grid(alpha=0.25, which="both")
     for axes in panels.flat[len(cells) :]:
         axes.set_axis_off()
-    figure.legend(shown.values(), shown, loc="outside lower center", ncols=6, frameon=False, handlelength=3.5)
+    figure.legend(shown.values(), shown, loc="outside lower center", ncols=3 * columns, frameon=False, handlelength=3.5)
     figure.savefig(path, dpi=110)
     pyplot.close(figure)
