@@ -89,7 +89,7 @@ class NodeBarrier:
         """A `wait` that also combines an array of all ranks in place, in the order of ranks: an all-reduce.
 
         For at least two ranks, and contiguous arrays of `length` numbers of `dtype` that fit into a slot. `arrive` is
-        repeated here, and `leave` only called if a rank is late: these calls would take a quarter of the whole time.
+        repeated here, and `leave` only called if a rank is late: Python calls take longer than the sum.
         """
         parts = [[slots[turn, : length * dtype.itemsize].view(dtype) for slots in self._slots] for turn in (0, 1)]
         turns = [(its[self._comm.rank], its[0], its[1], its[2:]) for its in parts]

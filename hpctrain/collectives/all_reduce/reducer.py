@@ -1,7 +1,7 @@
 """`AllReducer`: runs the all-reduces of a group, for arrays of any library in any memory, with a plan for each kind.
 
 Everything that only depends on the kind of a call is prepared once. Later calls look up their plan, write a line in the
-flight recorder, and call one function. Each further Python call on this path adds 3% to a short all-reduce.
+flight recorder, and call one function. Keep Python calls off this path: they dominate a short all-reduce.
 """
 
 from __future__ import annotations
