@@ -15,17 +15,21 @@ directory; any number may read. It contains no pickle, so loading a checkpoint c
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import re
 import secrets
 import shutil
 from pathlib import Path
+from typing import BinaryIO
 
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.reader import Checkpoint, read
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError
+
+_TAIL_BYTES = 64 * 2**20  # of a file, for `write_back`: the system visits every cached page of the range
 
 
 def newest(directory: Path, comm: Communicator) -> tuple[Checkpoint | None, list[str]]:
@@ -112,6 +116,16 @@ def write_bytes(path: Path, content: bytes) -> None:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
+
+
+def write_back(file: BinaryIO) -> None:
+    """Start to write the end of a growing file to disk, without waiting, and free its pages that are on disk already.
+
+    The rest of the file reuses these pages, which is faster than taking new ones for all of it.
+    """
+    if hasattr(os, "posix_fadvise"):  # not on macOS
+        with contextlib.suppress(OSError):  # it is only advice: errors of the disk are raised by `sync`
+            os.posix_fadvise(file.fileno(), max(0, file.tell() - _TAIL_BYTES), 0, os.POSIX_FADV_DONTNEED)
 
 
 def sync(path: Path) -> None:

@@ -38,8 +38,8 @@ SHARE_BYTES = 16 * 2**20
 """Minimum size of the parts into which an array on several ranks is divided: an additional small file costs more than
 it saves.
 """
-SYNC_BYTES = 64 * 2**20
-"""The disk starts to write a file after this many bytes, while the rest is hashed."""
+WRITE_BACK_BYTES = 4 * 2**20
+"""The disk starts to write each time a file has grown by this much, while the rest is hashed."""
 
 
 @dataclass(frozen=True)
@@ -173,7 +173,7 @@ class Writer:
     def _write_file(self, file_name: str, tensors: Mapping[str, Held]) -> None:
         if "__metadata__" in tensors:
             raise CheckpointError('a tensor cannot be called "__metadata__": safetensors reserves this name')
-        path, digest, length, num_synced = self._partial / file_name, hashlib.sha256(), 0, 0
+        path, digest, length, num_started = self._partial / file_name, hashlib.sha256(), 0, 0
         sums = dict.fromkeys((key for key, (shard, _) in tensors.items() if self._is_watched(shard.name)), 0.0)
 
         def look_at(key: str, piece: np.ndarray) -> None:
@@ -184,9 +184,9 @@ class Writer:
             for content in write_tensors(file, {key: values for key, (_, values) in tensors.items()}, look_at):
                 digest.update(content)
                 length += len(content)
-                if length - num_synced >= SYNC_BYTES:
-                    num_synced = length
-                    self._syncs.append(self._thread.submit(store.sync, path))
+                if length - num_started >= WRITE_BACK_BYTES:
+                    num_started = length
+                    store.write_back(file)
         self._syncs.append(self._thread.submit(store.sync, path))
         self._undefined |= {tensors[key][0].name for key, total in sums.items() if np.isnan(total)}
         entries = {key: _describe(shard, values) for key, (shard, values) in tensors.items()}

@@ -47,6 +47,22 @@ def leftovers(directory: Path) -> list[str]:
     return [path.name for path in directory.iterdir() if path.name.startswith(".")]
 
 
+def test_the_disk_writes_the_end_of_a_long_file_while_it_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file system may refuse the advice."""
+    ranges = []
+
+    def refuse(descriptor: int, start: int, length: int, advice: int) -> None:
+        ranges.append((start >> 20, os.fstat(descriptor).st_size >> 20))
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "posix_fadvise", refuse)
+    monkeypatch.setattr(store, "_TAIL_BYTES", 6 << 20)
+    values = np.arange(13 << 18, dtype=np.float32)  # 13 MiB
+    path = write(tmp_path, 1, {"model": {"weight": values}}, STATE)
+    assert ranges == [(0, 4), (2, 8), (6, 12)]
+    np.testing.assert_array_equal(read(path).read("model/weight"), values)
+
+
 def test_everything_comes_back(tmp_path: Path) -> None:
     path = write(tmp_path / "new" / "checkpoints", 100, shards(), STATE)
     assert path == tmp_path / "new" / "checkpoints" / "step-00000100"
