@@ -95,6 +95,7 @@ class NodeBarrier:
         turns = [(its[self._comm.rank], its[0], its[1], its[2:]) for its in parts]
         line, others, spins, fence, combine = self._own, self._others, self._spins, self._fence, op.ufunc
         divisor = divisor_of(op, self._comm.size, dtype)
+        undivided = np.empty(length, dtype)  # NumPy takes half a microsecond longer to divide a single number in place
         fingerprint &= _FINGERPRINT
 
         def all_reduce(buffer: np.ndarray) -> None:
@@ -114,11 +115,12 @@ class NodeBarrier:
                     self.leave(turn, arrival)
             if fence is not None:
                 fence()
-            combine(first, second, out=flat)
+            total = flat if divisor is None else undivided
+            combine(first, second, out=total)
             for part in more:
-                combine(flat, part, out=flat)
+                combine(total, part, out=total)
             if divisor is not None:
-                np.divide(flat, divisor, flat)
+                np.divide(total, divisor, flat)
 
         return all_reduce
 
