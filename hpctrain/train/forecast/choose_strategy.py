@@ -214,7 +214,7 @@ class TimedBlocks:
         """`free`: bytes that this rank may use."""
         self._job, self._data, self._group, self._free = job, data, group, free
         self._found: dict[tuple[int, int, int, bool], Sequence[BlockCost]] = {}
-        self._overheads: dict[tuple[int, int], float] = {}
+        self._overheads: dict[int, float] = {}  # by the number of micro-batches
 
     @property
     def most_stages(self) -> int:
@@ -236,14 +236,14 @@ class TimedBlocks:
 
     def overhead(self, costs: Sequence[BlockCost], num_samples: int, micro_batches: int) -> float:
         """See `Costs`. Measured for the whole model, and 0 for one that cannot be cut."""
-        key = (num_samples, micro_batches)
-        if key not in self._overheads:
-            self._overheads[key] = (
-                measure_overhead(self._job, self._data, self._group, self._whole, costs, *key, self._free)
+        if micro_batches not in self._overheads:
+            sizes = num_samples, micro_batches
+            self._overheads[micro_batches] = (
+                measure_overhead(self._job, self._data, self._group, self._whole, costs, *sizes, self._free)
                 if self._can_be_cut
                 else 0.0
             )
-        return self._overheads[key]
+        return self._overheads[micro_batches]
 
     def num_steps(self, batch_size: int) -> int:
         """See `Costs`."""

@@ -19,7 +19,8 @@ from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
-_LONG_SECONDS = 0.05  # total time of passes above which the overhead of some milliseconds is negligible
+_LONG_SECONDS = 0.05  # time of a timed step above which the overhead of some milliseconds is negligible
+_SAMPLES = 2  # of a timed micro-batch; batch normalisation needs two
 _STEPS = 7  # number of steps after the warm-up
 _FEW_STEPS, _MOST_SECONDS = 2, 0.5  # for gradients that are summed for each pass, whose overhead is never negligible
 
@@ -37,8 +38,9 @@ def measure_overhead(
 ) -> float:
     """Seconds by which a step of a rank is longer than its passes and its update. This rank alone.
 
-    It times steps of a single rank, and the same passes and updates without a strategy. The result is 0 if that would
-    take long or need more than `free_bytes`, and for models that compute in 16 bits.
+    It times steps of a single rank, and the same passes and updates without a strategy. Both have very few samples,
+    because the noise of long passes is larger than the difference. The result is 0 if that would take long or need more
+    than `free_bytes`, and for models that compute in 16 bits.
 
     Args:
         job, data, group, blocks: as for `measure_blocks`.
@@ -47,14 +49,15 @@ def measure_overhead(
         micro_batches: of a step.
         free_bytes: memory that this rank may use.
     """
-    seconds, in_order = micro_batches * sum(its.seconds for its in costs), job.training.reproducible
+    num_timed, in_order = min(num_samples, _SAMPLES), job.training.reproducible
+    seconds = sum(its.seconds * micro_batches * num_timed / num_samples + its.update for its in costs)
     is_long = seconds > (_MOST_SECONDS if in_order else _LONG_SECONDS)
     is_large = 2 * sum(its.kept_bytes(1) for its in costs) > free_bytes  # a user's own model is copied
     if is_long or is_large or job.training.precision != "full":
         return 0.0
     engine = build_engine(job, data, group, partial(blocks.build_copy, None, lambda exchange: None))
     engine.prepare_backward(micro_batches, False)
-    batch = first_samples(data, micro_batches * num_samples, blocks)
+    batch = first_samples(data, micro_batches * num_timed, blocks)
     outputs = engine.forward(batch.split(micro_batches)[0]).outputs
 
     def bare_step() -> None:

@@ -23,6 +23,7 @@ from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.train.engines.build_engine import open_blocks
+from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, median_seconds
 from hpctrain.train.forecast.step_overhead import measure_overhead
 
@@ -145,6 +146,18 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
     assert measure_overhead(job, digits, alone, blocks, quick, 3, 2, 1e9) == 0.75
     assert measure_overhead(job, digits, alone, blocks, quick, 3, 2, 1e3) == 0
     assert measure_overhead(job, digits, alone, blocks, [replace(costs[0], forward=1.0)], 3, 2, 1e9) == 0
+
+
+def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
+    digits: OpenedData, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else meshes with long passes got none, or the noise of these passes."""
+    job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", "model.engine=numpy"])
+    blocks, alone, sizes = open_blocks(job, digits), Group(Solo()), set()
+    long = replace(measure_blocks(job, digits, alone, blocks, 3, False)[0], forward=1.0, update=0.0)
+    monkeypatch.setattr(step_overhead, "train_step", lambda engine, distribution, batch, *_: sizes.add(len(batch.ids)))
+    measure_overhead(job, digits, alone, blocks, [long], 1000, 3, 1e9)
+    assert sizes == {3 * 2}
 
 
 def test_times_are_taken_when_the_device_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
