@@ -18,19 +18,28 @@ _TCP = 1448 / 1538  # share of data in an Ethernet frame with 1500 bytes, includ
 _ROCE = 4096 / 4166  # the same for 4096 bytes of data, with gap, Ethernet, IP, UDP and InfiniBand headers
 _INFINIBAND = 4096 / 4126  # the same for an InfiniBand packet with 4096 bytes of data
 
+OVERHEAD_BYTES = 1 << 14
+"""Size of the messages of `Link.overhead`; with longer ones on a slow link, it would mostly count polling."""
+
 
 @dataclass(frozen=True)
 class Link:
     """alpha: seconds for each step. beta: seconds for each byte.
 
     spread: repeated timings gave at least and at most this many times these values.
-    overhead: seconds of a rank's processor to send a message and receive one in the background; 0 if unknown.
+    overhead: seconds of a rank's processor to send a message of `OVERHEAD_BYTES` and receive one, in the background;
+        0 if unknown.
     """
 
     alpha: float
     beta: float
     spread: tuple[float, float] = (1.0, 1.0)
     overhead: float = 0.0
+
+    @property
+    def processor_share(self) -> float:
+        """The fraction of the time of a message for which a processor is busy with it; 1 or more on fast links."""
+        return self.overhead / self.seconds(OVERHEAD_BYTES) if self.overhead else 0.0
 
     def seconds(self, num_bytes: float) -> float:
         """Seconds of one step with this number of bytes."""

@@ -306,13 +306,16 @@ class MeshStep:
     def _sum_seconds(self, stage: int) -> float:
         """Seconds to sum the gradients of a stage.
 
-        Those of a whole model are summed during the last backward pass, if possible.
+        Those of a whole model are summed during the last backward pass, if possible. This saves only the time in which
+        messages need no processor, because the pass needs the same one.
         """
         seconds = self._seconds(self._traffic(stage), self._on_nodes.sharing[stage])
         if self.strategy.overlaps and self.num_stages == 1:
             last = self.timeline.stages[0][-1]
             exchanging = sum(self._exchanging(its.exchanges[1]) for its in self.costs)
-            seconds = max(0.0, seconds - HIDDEN_SHARE * self._crowding * (last.end - last.begin - exchanging))
+            hidden = min(seconds, HIDDEN_SHARE * self._crowding * (last.end - last.begin - exchanging))
+            busy = self._crowding * self.links.between.processor_share if self.links.between else 0.0
+            seconds -= hidden * max(0.0, 1 - busy)
         return seconds + max(
             self._seconds(self._traffic_of_experts(ranks), ranks.ranks_per_node)
             for ranks in self._on_nodes.allocations[self._parts_axis]

@@ -14,7 +14,7 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.tuning import Tuning
-from hpctrain.costs.links import Link, Links
+from hpctrain.costs.links import OVERHEAD_BYTES, Link, Links
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.errors import SharedMemoryError
 from hpctrain.launch.host import boot_id, cpu_model
@@ -23,7 +23,6 @@ from hpctrain.layout.partners import steps_to_reach
 from hpctrain.layout.segments import segments
 
 _LONG_BYTES = 1 << 21  # some networks carry the first few hundred kB faster than what follows
-_MESSAGE_BYTES = 1 << 14  # for `Link.overhead`; with longer ones on a slow link, it would mostly count polling
 _SECONDS = 0.2  # approximate time for each measurement, unless the minimum number of repetitions takes longer
 _FEWEST_TIMES, _MOST_TIMES = 4, 20  # repetitions after the first, which sets up connections
 _WIDTH, _PRODUCTS = 256, 25  # size and number of products of matrices that fit into the caches
@@ -72,7 +71,7 @@ def time_nodes(group: Group, num_gpus: int = 0) -> NodeModel:
     """
     between, inside = time_link(group), None
     if group.num_nodes > 1:
-        between = replace(between, overhead=_time_overhead(group, between.seconds(_MESSAGE_BYTES)))
+        between = replace(between, overhead=_time_overhead(group, between.seconds(OVERHEAD_BYTES)))
     node = group.split(group.node)
     if node.size > 1:
         inside = Links(between if group.num_nodes == 1 else time_link(node), _time_memory(node))
@@ -107,7 +106,7 @@ def time_link(ring: Group) -> Link:
 
 def _time_overhead(ring: Group, seconds: float) -> float:
     """`Link.overhead` of the rank that needs most, for messages that take about these `seconds`. All ranks."""
-    sent, received = np.zeros(_MESSAGE_BYTES, np.uint8), np.empty(_MESSAGE_BYTES, np.uint8)
+    sent, received = np.zeros(OVERHEAD_BYTES, np.uint8), np.empty(OVERHEAD_BYTES, np.uint8)
     used = []
     for _ in range(_FEWEST_TIMES + 1):
         ring.barrier()

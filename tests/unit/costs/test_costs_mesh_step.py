@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hpctrain.costs.links import Link, Links
+from hpctrain.costs.links import OVERHEAD_BYTES, Link, Links
 from hpctrain.costs.mesh_step import HIDDEN_SHARE, Memory, MeshStep
 from hpctrain.costs.strategy import Strategy
 from hpctrain.errors import SettingsError
@@ -190,6 +190,19 @@ def test_a_whole_model_sums_its_gradients_during_the_last_backward_pass() -> Non
     assert waits.seconds > waits.pass_seconds + 10
     overlaps = step_of(ORDER, **whole, strategy=Strategy("all_reduce", overlaps=True))
     assert overlaps.sync_seconds == pytest.approx(waits.sync_seconds - HIDDEN_SHARE * 9)
+
+
+@pytest.mark.parametrize(
+    ("busy", "ranks_at_once", "hidden"), [(0.25, 2, 0.75 * 9), (0.25, 1, 0.5 * 18), (0.5, 1, 0), (3, 2, 0)]
+)
+def test_only_the_time_in_which_messages_need_no_processor_is_hidden(
+    busy: float, ranks_at_once: int, hidden: float
+) -> None:
+    between = replace(LINKS.between, overhead=busy * LINKS.between.seconds(OVERHEAD_BYTES))
+    whole = {"mesh": Mesh({"pipeline": 1, "data": 4, "tensor": 1}), "schedule": accumulate(1), "chunks": [range(3)]}
+    waits = step_of(ORDER, **whole, links=replace(LINKS, between=between), ranks_at_once=ranks_at_once)
+    overlaps = replace(waits, strategy=Strategy("all_reduce", overlaps=True))
+    assert overlaps.sync_seconds == pytest.approx(waits.sync_seconds - HIDDEN_SHARE * hidden)
 
 
 def test_each_replica_updates_its_part() -> None:
