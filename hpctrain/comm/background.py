@@ -102,9 +102,18 @@ class Channel(MeteredCommunicator):
 class Task(Generic[T]):
     """Implements `Request`: a generator that is run by the worker, or by the thread that waits for it."""
 
-    def __init__(self, steps: Steps[T], recorded: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
-        """`recorded()` is a context for the time in which a thread waits."""
+    def __init__(
+        self,
+        steps: Steps[T],
+        recorded: Callable[[], AbstractContextManager[object]] = nullcontext,
+        poll_seconds: float = 0.0,
+    ) -> None:
+        """`recorded()` is a context for the time in which a thread waits.
+
+        With `poll_seconds` the worker may sleep this long between two polls, even if a transfer has only just begun.
+        """
         self._steps = steps
+        self._poll_seconds = poll_seconds
         self._recorded = recorded
         self._awaited: Request | None = None
         self._lock = threading.Lock()  # held by the thread that runs a step
@@ -113,9 +122,9 @@ class Task(Generic[T]):
         self.has_ended = False
 
     @property
-    def can_wait(self) -> bool:
-        """Whether its next transfer is `Expected`."""
-        return isinstance(self._awaited, Expected)
+    def poll_seconds(self) -> float:
+        """How long the worker may sleep before it polls the next transfer; 0: as `Backoff` says."""
+        return _SECONDS_BETWEEN_RARE_POLLS if isinstance(self._awaited, Expected) else self._poll_seconds
 
     def advance(self) -> bool:
         """Run the next step, if its transfer is complete and no other thread runs the task; returns whether it did."""
@@ -251,9 +260,9 @@ class BackgroundWorker:
             elif time.perf_counter() > moved + _SECONDS_AT_CLOSE:
                 for task in tasks:
                     task.cancel()
-            elif all(task.can_wait for task in tasks) and not self._closes:
+            elif (seconds := min(task.poll_seconds for task in tasks)) and not self._closes:
                 with self._changed:
-                    self._changed.wait_for(lambda: self._new or self._closes, _SECONDS_BETWEEN_RARE_POLLS)
+                    self._changed.wait_for(lambda: self._new or self._closes, seconds)
             else:
                 backoff.pause()
             tasks = [task for task in tasks if not task.has_ended]

@@ -20,6 +20,7 @@ from hpctrain.parallel.averaging import CompressedMean, GroupCollectives
 from hpctrain.parallel.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
     NUM_CHANNELS,
+    POLL_SECONDS,
     BucketQueue,
     PrivateGradientBuffers,
 )
@@ -66,7 +67,7 @@ class BackwardAllReduce(PrivateGradientBuffers):
     def __init__(self, group: Group) -> None:
         super().__init__(group)
         self._slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
-        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS)
+        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS, POLL_SECONDS)
         self._channels = [(group.nodes.channel_on_node(), group.nodes.channel_across()) for _ in range(NUM_CHANNELS)]
         self.description = "all_reduce (auto, during backward)"
 

@@ -19,6 +19,7 @@ T = TypeVar("T")
 NUM_CHANNELS = 4  # ranks that compute answer late; several channels keep the link between nodes busy meanwhile
 # On four hosts with 100 Mbit/s, a step with 4 MB of gradients took 781 ms with one bucket, and 702 with 16.
 BUCKETS_IN_BACKWARD = 16
+POLL_SECONDS = 1e-3  # of an all-reduce during backward, from which each poll takes time: docs/decisions/background.md
 
 
 class TemporaryBuffers(Protocol):
@@ -221,9 +222,17 @@ class BucketQueue:
     """
 
     def __init__(
-        self, worker: BackgroundWorker, exchange: Callable[[int, int], Steps[None]], num_channels: int
+        self,
+        worker: BackgroundWorker,
+        exchange: Callable[[int, int], Steps[None]],
+        num_channels: int,
+        poll_seconds: float = 0.0,
     ) -> None:
-        """`exchange(bucket, channel)` are the steps of a bucket, with a communicator that belongs to the channel."""
+        """`exchange(bucket, channel)` are the steps of a bucket, with a communicator that belongs to the channel.
+
+        `poll_seconds`: see `Task`; only if backward never waits for a bucket.
+        """
+        self._poll_seconds = poll_seconds
         self._worker = worker
         self._exchange = exchange
         self._num_channels = num_channels
@@ -234,10 +243,10 @@ class BucketQueue:
         """A bucket is full: it is sent after the earlier ones in its channel."""
         self._full.add(bucket)
         if not self._tasks:
-            self._tasks = [
-                self._worker.start(self._in_order(range(channel, num_buckets, self._num_channels), channel, self._full))
-                for channel in range(self._num_channels)
-            ]
+            for channel in range(self._num_channels):
+                steps = self._in_order(range(channel, num_buckets, self._num_channels), channel, self._full)
+                self._tasks.append(Task(steps, poll_seconds=self._poll_seconds))
+                self._worker.add(self._tasks[-1])
 
     def finish(self, num_buckets: int) -> None:
         """Wait until all buckets of the pass have been exchanged; raises their errors."""

@@ -27,6 +27,7 @@ from hpctrain.parallel.averaging import BackgroundCollectives, CompressionErrors
 from hpctrain.parallel.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
     NUM_CHANNELS,
+    POLL_SECONDS,
     BucketQueue,
     StatelessGradientSync,
 )
@@ -114,7 +115,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
         super().__init__(group, slices)
         self._rounds = 0
         self._full: list[list[np.ndarray]] = []  # for each buffer, the last round in which each rank has filled it
-        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS)
+        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS, POLL_SECONDS)
         self._channels = [group.nodes.channel_across() for _ in range(NUM_CHANNELS)]
         self._fence = Fence()
         self.description = f"node_shared ({group.num_nodes} nodes, one copy of the weights on each)"

@@ -87,3 +87,21 @@ def test_what_goes_wrong_on_the_way_is_raised_by_finish(worker: BackgroundWorker
     for _ in range(2):
         with pytest.raises(ValueError, match="lost"):
             queue.finish(num_buckets=3)
+
+
+def test_the_worker_polls_no_more_often_than_asked_and_finish_does_not_wait_for_it(worker: BackgroundWorker) -> None:
+    polls, has_arrived = [], threading.Event()
+
+    def test() -> bool:
+        polls.append(1)
+        return has_arrived.is_set()
+
+    def exchange(bucket: int, channel: int) -> Steps[None]:
+        yield Condition(test)
+
+    queue = BucketQueue(worker, exchange, num_channels=1, poll_seconds=1000.0)
+    queue.fill(0, 1)
+    time.sleep(0.1)
+    assert len(polls) <= 1
+    has_arrived.set()
+    queue.finish(1)
