@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 import numpy as np
 
@@ -11,6 +12,7 @@ from hpctrain.costs.strategy import ALGORITHMS, Strategy
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
+from hpctrain.layout.buckets import SMALLEST_BYTES
 
 # How `gradient_sync` in summary.json begins if gradients are sent between nodes during the backward pass.
 _DURING_BACKWARD = "node_shared", "all_reduce (auto"
@@ -50,11 +52,13 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
     )
 
 
-def planned_strategy(job: Job, several_nodes: bool, on_gpus: bool, num_steps: int = 0) -> tuple[Strategy, bool]:
+def planned_strategy(
+    job: Job, several_nodes: bool, on_gpus: bool, num_steps: int = 0, weight_bytes: float = inf
+) -> tuple[Strategy, bool]:
     """The strategy of a job that has not run yet, and whether ranks of a node will have one copy of the weights.
 
     Ranks that compute on GPUs have none. A strategy that the cost model does not cover counts as a plain all-reduce.
-    Intervals that grow (parallel.sync_growth) count as their mean over `num_steps`.
+    Intervals that grow (parallel.sync_growth) count as their mean over `num_steps`. `weight_bytes`: of a rank.
     """
     parallel, training = job.parallel, job.training
     shares_memory = (
@@ -72,6 +76,8 @@ def planned_strategy(job: Job, several_nodes: bool, on_gpus: bool, num_steps: in
     is_replicated = parallel.strategy == "all_reduce" and parallel.shard == parallel.compression == "none"
     on_host = f"all_reduce ({job.comm.algorithm})" if is_replicated and not on_gpus else ""
     found = strategy_of(job, "node_shared" if shares_memory else on_host, several_nodes)
+    if weight_bytes <= SMALLEST_BYTES and not parallel.overlap:
+        found = replace(found, overlaps=False)  # a single bucket is full only when backward ends
     return replace(found, sync_every=_mean_interval(parallel, num_steps)), shares_memory
 
 

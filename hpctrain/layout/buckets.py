@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-_SMALLEST_BYTES = 2**18  # sending these takes 2 ms at 1 Gbit/s, longer than starting to send them
+SMALLEST_BYTES = 2**18  # sending these takes 2 ms at 1 Gbit/s, longer than starting to send them
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ def cut_buckets(entries: Sequence[BucketParameter], bucket_bytes: int, fewest: i
     model are smaller, down to 256 KiB, so that there are about `fewest` of them.
     """
     total = sum(entry.size * entry.itemsize for entry in entries)
-    bucket_bytes = min(bucket_bytes, max(total // fewest, _SMALLEST_BYTES))
+    bucket_bytes = min(bucket_bytes, max(total // fewest, SMALLEST_BYTES))
     buckets: list[list[Slot]] = []
     open_buckets: dict[str, list[Slot]] = {}
     for index in reversed(range(len(entries))):

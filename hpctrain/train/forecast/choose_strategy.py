@@ -88,6 +88,15 @@ class StrategyOption:
             return False
         return any(own[0] <= its[1] for own, its in zip(self.step.intervals, other.step.intervals, strict=True))
 
+    def only_divides_update_of(self, plain: StrategyOption) -> bool:
+        """Whether it is shorter because nodes divide the update, and sends the same bytes at the same time.
+
+        Such a difference is certain, however small. `plain` may instead send during backward.
+        """
+        step, is_sharded = self.step, self.job.parallel.shard == "optimizer" and self.degrees == plain.degrees
+        is_after_backward = step.mesh.size > step.ranks_per_node and not plain.step.strategy.overlaps
+        return is_sharded and is_after_backward and step.seconds < plain.step.seconds
+
     def __str__(self) -> str:
         """The settings that select it, e.g. "all_reduce pipeline=2 cut=[3]"."""
         return in_words(self.job.parallel)
@@ -311,6 +320,7 @@ def _take(options: Sequence[StrategyOption], free: float, reason: str) -> Strate
     shortest = min(fitting, key=lambda its: its.step.seconds)
     as_short = [its for its in fitting if its.may_be_as_fast_as(shortest)]
     as_short.sort(key=lambda its: 0.0 if its.degrees == options[0].degrees else its.step.seconds)
+    as_short.sort(key=lambda its: not its.only_divides_update_of(options[0]))
     taken = max(as_short, key=lambda its: is_exact(its.job.parallel))  # the first of the best
     if not reason:
         others = f"the simplest of {len(as_short)} that are equally fast within their uncertainty"

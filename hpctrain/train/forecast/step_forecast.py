@@ -49,7 +49,8 @@ def forecast(
     `num_steps`: of the whole job, because some strategies average less often towards the end.
     """
     several_nodes = mesh.size > nodes.ranks_per_node
-    strategy, shares_memory = planned_strategy(job, several_nodes, num_gpus_of(job) > 0, num_steps)
+    weight_bytes = sum(its.weight_bytes for its in costs)
+    strategy, shares_memory = planned_strategy(job, several_nodes, num_gpus_of(job) > 0, num_steps, weight_bytes)
     return MeshStep(
         mesh,
         nodes.ranks_per_node,

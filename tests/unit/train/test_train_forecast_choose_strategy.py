@@ -101,6 +101,24 @@ def test_the_simplest_whose_interval_meets_that_of_the_shortest() -> None:
     assert "as fast, less simple" in str(unsure)
 
 
+@pytest.mark.parametrize(
+    ("weight_bytes", "engine", "nodes", "shard"),
+    [
+        (1e4, "torch", 4, "optimizer"),
+        (1e5, "numpy", 4, "optimizer"),
+        (1e5, "torch", 4, "none"),
+        (1e4, "torch", 1, "none"),
+    ],
+)
+def test_nodes_divide_the_update_if_nothing_is_sent_during_backward(
+    weight_bytes: float, engine: str, nodes: int, shard: str
+) -> None:
+    """A model in a single bucket, or an engine that reports no gradients."""
+    costs = Given(replace(SAMPLE, weight_bytes=weight_bytes, update=1e-5))
+    choice = chosen(f"model.engine={engine}", nodes=nodes, costs=costs)
+    assert (choice.taken.degrees, choice.taken.job.parallel.shard) == ((4, 1, 1, 1), shard)
+
+
 def test_among_other_meshes_none_is_simpler() -> None:
     """A schedule that is some percent faster is taken, also if that is uncertain."""
     choice = chosen(between=SLOW, nodes=4, costs=Given(replace(SAMPLE, spread=(0.6, 1.7))))
