@@ -15,7 +15,7 @@ from hpctrain.collectives.matched import DIFFERENT, NOTHING, MatchedMessages, ma
 from hpctrain.collectives.node_barrier import DIFFERENT_CALLS, SLOT_BYTES, NodeBarrier
 from hpctrain.collectives.node_reduction import SliceOwner
 from hpctrain.collectives.scratch import Scratch
-from hpctrain.comm.background import NUM_CHANNELS, Channel, Task
+from hpctrain.comm.background import Channel, Task, num_channels
 from hpctrain.comm.communicator import Communicator, run
 from hpctrain.comm.numa import numa_domain, own_cores
 from hpctrain.comm.operation import Op
@@ -27,8 +27,7 @@ from hpctrain.layout.topology import Topology
 T = TypeVar("T")
 
 _SPINS = 20  # about a microsecond, in which a rank on another core will usually arrive
-_NUM_OWNERS = 100  # maximum number of channels at a time; strategies need only a few
-_NUM_CALLS = NUM_CHANNELS - _NUM_OWNERS  # channels for single collectives, used in turn
+_NUM_CALLS = 900  # the first channels, which single collectives use in turn
 _BARRIER, _MAKES_SCRATCH = 1, 2  # hashes of calls: a barrier, and one before the scratch memory is created
 
 
@@ -96,19 +95,23 @@ class Nodes:
 
         All ranks, in the same order.
         """
-        return Channel(self._background, next(self._owners) % _NUM_OWNERS)
+        return self._new_channel(self._background)
 
     def channel_across(self) -> Channel:
         """Like `channel`, among the ranks of `across`."""
-        return Channel(self.background_across, next(self._owners) % _NUM_OWNERS)
+        return self._new_channel(self.background_across)
 
     def channel_on_node(self) -> Channel:
         """Like `channel`, among the ranks of this node."""
-        return Channel(self.background_node, next(self._owners) % _NUM_OWNERS)
+        return self._new_channel(self.background_node)
+
+    def _new_channel(self, comm: Communicator) -> Channel:
+        """A number is used again only when tags run out: its earlier owner may still exist, or have left messages."""
+        return Channel(comm, _NUM_CALLS + next(self._owners) % (num_channels(self.comm) - _NUM_CALLS))
 
     def channel_of_call(self) -> Channel:
         """Like `channel`, for a single collective: see `last_calls`."""
-        return Channel(self._background, _NUM_OWNERS + next(self._calls) % _NUM_CALLS)
+        return Channel(self._background, next(self._calls) % _NUM_CALLS)
 
     @cached_property
     def node_barrier(self) -> NodeBarrier:

@@ -33,8 +33,7 @@ from hpctrain.errors import CommunicationError
 
 T = TypeVar("T")
 
-NUM_CHANNELS = 1000
-_TAGS_OF_A_CHANNEL = 32  # MPI guarantees tags up to 32767
+_TAGS_OF_A_CHANNEL = 32
 
 # seconds: in this time 60 KB arrive at 1 Gbit/s, which fit into the system's buffers; MPI needs polling
 _LONGEST_SLEEP = 5e-4
@@ -73,11 +72,16 @@ class Expected:
         self.test = request.test
 
 
+def num_channels(comm: Communicator) -> int:
+    """How many channels it has tags for: at least 1024, and millions with most MPI libraries."""
+    return (comm.largest_tag + 1) // _TAGS_OF_A_CHANNEL
+
+
 class Channel(MeteredCommunicator):
     """Implements `Communicator` by another one, for messages only. A channel receives only what was sent on it."""
 
     def __init__(self, comm: Communicator, number: int) -> None:
-        """Ranks must number their channels in the same way, from 0 to `NUM_CHANNELS` - 1."""
+        """Ranks must number their channels in the same way, from 0 to `num_channels(comm)` - 1."""
         super().__init__(comm, TrafficCounter())  # `comm` counts messages itself
         self.native = None
         self._first_tag = number * _TAGS_OF_A_CHANNEL

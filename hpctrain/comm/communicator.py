@@ -130,6 +130,10 @@ class Communicator(Protocol):
         """Name and version of the library that carries the messages, e.g. "Open MPI 5.0.11"."""
 
     @property
+    def largest_tag(self) -> int:
+        """MPI_TAG_UB, at least 32767."""
+
+    @property
     def native(self) -> NativeCollectives | None:
         """The library's own collectives, or None if it has none."""
 

@@ -281,6 +281,7 @@ class MpiCommunicator:
         self.rank = comm.rank
         self.size = comm.size
         self.library = library()
+        self.largest_tag = cast(int, MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
         self.native = MpiCollectives(comm)
 
     def send(self, buffer: Buffer, dest: int, tag: int = 0) -> None:

@@ -52,6 +52,7 @@ class Solo:
     rank = 0
     size = 1
     library = "none (one process)"
+    largest_tag = 2**31 - 1
     native = None
 
     def __init__(self) -> None:

@@ -133,6 +133,7 @@ class MeteredCommunicator:
         self.rank = comm.rank
         self.size = comm.size
         self.library = comm.library
+        self.largest_tag = comm.largest_tag
         self.native = MeteredCollectives(comm.native, comm.size, traffic) if comm.native else None
 
     def send(self, buffer: Buffer, dest: int, tag: int = 0) -> None:

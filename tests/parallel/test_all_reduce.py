@@ -118,6 +118,25 @@ def test_more_calls_than_channels_are_not_mixed_up(group: Group, monkeypatch: py
     part.close()
 
 
+@pytest.mark.min_ranks(2)
+def test_a_new_channel_does_not_get_the_messages_of_an_old_one(group: Group) -> None:
+    """Such as those that an exception has left, or those of a model that lives while many others come and go."""
+    part = group.split(0)
+    after, before, found = (part.rank + 1) % part.size, (part.rank - 1) % part.size, np.zeros(1)
+    old = part.nodes.channel()
+    departure = old.isend(np.array([-1.0]), after)
+    for number in range(1100):
+        new = part.nodes.channel()
+        sent = new.isend(np.array([float(number)]), after)
+        new.recv(found, before)
+        sent.wait()
+        assert found[0] == number
+    old.recv(found, before)
+    departure.wait()
+    assert found[0] == -1
+    part.close()
+
+
 @pytest.mark.parametrize("compare", [True, False])
 def test_async_gives_the_same_and_may_overlap_others(group: Group, compare: bool) -> None:
     first, second = np.full(1000, 1.0), np.arange(5)

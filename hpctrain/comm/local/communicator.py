@@ -74,6 +74,7 @@ class LocalCommunicator:
     """Implements `Communicator` for ranks that a local launch has started."""
 
     library = "local shared memory"
+    largest_tag = 2**31 - 1
     native = None
 
     def __init__(self, mailbox: Mailbox, context: int, members: Sequence[int]) -> None:

@@ -155,6 +155,7 @@ class ThreadsCommunicator:
     """Implements `Communicator`: some of the ranks of a world of threads. `name` is the same on all of them."""
 
     library = "threads"
+    largest_tag = 2**31 - 1
     native = None
 
     def __init__(self, world: ThreadsWorld[Any], members: tuple[int, ...], rank: int, name: tuple[Any, ...]) -> None:
