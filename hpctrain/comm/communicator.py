@@ -197,7 +197,10 @@ class Communicator(Protocol):
         """End every rank of the job immediately, with this exit code."""
 
     def close(self) -> None:
-        """Release the resources of the group in the library. All ranks; the group cannot be used afterwards."""
+        """Release the resources of the group in the library. All ranks; the group cannot be used afterwards.
+
+        Messages that have arrived and were not received, e.g. after an exception, never reach another group.
+        """
 
 
 def exchange(comm: Communicator, outgoing: Buffer, dest: int, incoming: Buffer, source: int) -> Steps[None]:

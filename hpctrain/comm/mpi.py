@@ -353,7 +353,8 @@ class MpiCommunicator:
 
     def close(self) -> None:
         """Free the communicator, unless it is that of the world, which later calls use again."""
-        if not self._stays_open:
+        # MPICH would deliver messages that nobody has received to the next communicator. A probe may only fetch them.
+        if not (self._stays_open or self._comm.Iprobe() or self._comm.Iprobe()):
             self._comm.Free()
 
     def is_congruent(self, comm: MPI.Intracomm) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 SCRIPT = """
 import numpy as np
 import torch
@@ -104,3 +106,35 @@ def test_ranks_that_mpi_has_not_connected_are_refused(launch: Callable, tmp_path
     torchrun = {"TORCHELASTIC_RUN_ID": "1", "RANK": "0", "WORLD_SIZE": "2"}
     assert "they are separate copies of the job" in launch("python", script, env=torchrun).stderr
     assert "starts ranks without MPI" in launch("python", "-m", "hpctrain.local", "-n", "2", script).stderr
+
+
+LEFT_OVER = """
+import numpy as np
+
+import hpctrain
+
+world = hpctrain.init().comm
+other, found = 1 - world.rank, np.zeros(1)
+old = world.split(0, world.rank)
+old.send(np.array([-1.0]), other)
+world.barrier()
+old.close()
+new = world.split(0, world.rank)
+new.send(np.array([1.0]), other)
+new.recv(found, other)
+assert found[0] == 1
+"""
+
+
+@pytest.mark.parametrize("library", ["Open MPI", "MPICH", "none"])
+def test_a_message_left_in_a_closed_group_does_not_reach_the_next(
+    launch: Callable, mpich_venv: Path, tmp_path: Path, library: str
+) -> None:
+    """An exception in a pipeline leaves such messages. Libraries give the context of a closed group to a new one."""
+    script = tmp_path / "left_over.py"
+    script.write_text(LEFT_OVER)
+    if library == "none":
+        done = launch("python", "-m", "hpctrain.local", "-n", "2", str(script))
+    else:
+        done = launch("python", str(script), ranks=2, **({"venv": mpich_venv} if library == "MPICH" else {}))
+    assert done.returncode == 0, done.stderr

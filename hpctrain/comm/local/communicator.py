@@ -77,8 +77,13 @@ class LocalCommunicator:
     largest_tag = 2**31 - 1
     native = None
 
-    def __init__(self, mailbox: Mailbox, context: int, members: Sequence[int]) -> None:
-        """The ranks `members` of the world, including this one, whose messages are identified by `context`."""
+    def __init__(self, mailbox: Mailbox, context: int, members: Sequence[int], label: int = 0) -> None:
+        """The ranks `members` of the world, including this one.
+
+        `context` is the place of their barrier, which a later group may use. `label` identifies their messages, and is
+        never used again: some may never be received.
+        """
+        self._label = label
         self._mailbox = mailbox
         self._context = context
         self._members = members
@@ -140,22 +145,24 @@ class LocalCommunicator:
         mailbox, memory = self._mailbox, self._mailbox.memory
         own = mailbox.process.rank
         counted = max(memory.words[memory.barrier(context, own)] for context in range(CONTEXTS))
-        gathered = self.gather_objects((color, key, mailbox.contexts, counted))
-        free = set(range(CONTEXTS)).difference(*(contexts for _, _, contexts, _ in gathered))
+        gathered = self.gather_objects((color, key, mailbox.contexts, counted, mailbox.last_label))
+        colors, keys, used, counts, labels = zip(*gathered, strict=True)
+        free = set(range(CONTEXTS)).difference(*used)
         if not free:
             raise CommunicationError(f"{CONTEXTS} groups are open, the maximum: close() unused ones")
         context = min(free)
         mailbox.contexts.add(context)
-        chosen = sorted((order, rank) for rank, (group, order, _, _) in enumerate(gathered) if group == color)
-        part = LocalCommunicator(mailbox, context, [self._members[rank] for _, rank in chosen])
-        part._barrier.begin_at(max(count for *_, count in gathered))
+        mailbox.last_label = max(labels) + 1
+        chosen = sorted((rank for rank, its in enumerate(colors) if its == color), key=keys.__getitem__)
+        part = LocalCommunicator(mailbox, context, [self._members[rank] for rank in chosen], mailbox.last_label)
+        part._barrier.begin_at(max(counts))
         return part
 
     def create_group(self, ranks: Sequence[int]) -> LocalCommunicator:
         """The ranks agree on a context by messages of this group."""
         members = [self._member(rank) for rank in ranks]
-        mailbox = self._mailbox
-        return LocalCommunicator(mailbox, self._context, members).split(0, members.index(mailbox.process.rank))
+        those = LocalCommunicator(self._mailbox, self._context, members, self._label)
+        return those.split(0, those.rank)
 
     def split_by_node(self) -> LocalCommunicator:
         """Returns all ranks, because they are on one machine."""
@@ -173,13 +180,13 @@ class LocalCommunicator:
             self._mailbox.contexts.discard(self._context)
 
     def _send(self, payload: memoryview, dest: int, tag: int) -> PostedSend:
-        send = PostedSend(self._context, self._member(dest), tag, payload)
+        send = PostedSend(self._label, self._member(dest), tag, payload)
         self._mailbox.send(send)
         return send
 
     def _receive(self, buffer: memoryview | None, source: int, tag: int, at_least: int | None = None) -> PostedReceive:
         receive = PostedReceive(self._member(source), buffer, at_least)
-        self._mailbox.receive((self._context, receive.source, tag), receive)
+        self._mailbox.receive((self._label, receive.source, tag), receive)
         return receive
 
     def _member(self, rank: int) -> int:

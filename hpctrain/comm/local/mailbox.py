@@ -28,12 +28,14 @@ class Mailbox:
         memory: the shared memory that they pass through.
         process: this rank.
         contexts: of the groups of this rank; the context of the world is 0.
+        last_label: the highest that one of its groups has had; see `LocalCommunicator`.
     """
 
     def __init__(self, memory: MappedMemory, process: LocalProcess) -> None:
         self.memory = memory
         self.process = process
         self.contexts = {0}
+        self.last_label = 0
         ranks, fence = range(process.size), Fence()
         self._lock = threading.Lock()
         self._writers = [RingWriter(memory.words, memory.ring(process.rank, dest), fence) for dest in ranks]
@@ -145,8 +147,8 @@ class Mailbox:
 
     def _open(self, source: int, reader: RingReader) -> IncomingMessage:
         """The next message from one rank, matched with the oldest receive that fits, if there is one."""
-        context, tag, length = reader.header()
-        arrival = IncomingMessage((context, source, tag), length)
+        label, tag, length = reader.header()
+        arrival = IncomingMessage((label, source, tag), length)
         if arrival.key in self._posted:
             arrival.match(_pop(self._posted, arrival.key))
             self._num_posted[source] -= 1

@@ -8,7 +8,7 @@ from typing import Protocol
 from hpctrain.errors import CommunicationError
 
 Key = tuple[int, int, int]
-"""Properties that a receive matches: context of the group, sending rank (in the world), tag."""
+"""Properties that a receive matches: label of the group, sending rank (in the world), tag."""
 
 
 class Pending(Protocol):
@@ -28,10 +28,10 @@ class Pending(Protocol):
 class PostedSend:
     """An outgoing message."""
 
-    __slots__ = ("context", "dest", "done", "payload", "tag", "written")
+    __slots__ = ("dest", "done", "label", "payload", "tag", "written")
 
-    def __init__(self, context: int, dest: int, tag: int, payload: memoryview) -> None:
-        self.context = context
+    def __init__(self, label: int, dest: int, tag: int, payload: memoryview) -> None:
+        self.label = label
         self.dest = dest
         self.tag = tag
         self.payload = payload

@@ -4,7 +4,7 @@
                   v                         v
     .............|header|payload......|hea|.................      and on from the beginning
 
-A message is a header (context, tag, length) and its bytes. It passes through in pieces, so it may be longer than the
+A message is a header (label, tag, length) and its bytes. It passes through in pieces, so it may be longer than the
 ring: the reader takes out the first pieces while the writer waits to put in the last ones. Only the writer writes
 `tail` and only the reader writes `head`, each after the bytes that it accounts for (see `fence.py`), so no lock is
 needed.
@@ -40,7 +40,7 @@ class RingWriter:
         if written < 0:
             if self._room(_STEP) < _STEP:
                 return False
-            _HEADER.pack_into(data, self._tail % self._capacity, send.context, send.tag, length, 0)
+            _HEADER.pack_into(data, self._tail % self._capacity, send.label, send.tag, length, 0)
             self._tail += _STEP
             written = 0
         while written < length:
@@ -92,9 +92,9 @@ class RingReader:
         return self._seen - self._head
 
     def header(self) -> tuple[int, int, int]:
-        """Context, tag and length of the next message, without removing it. Only if its beginning has arrived."""
-        context, tag, length, _ = _HEADER.unpack_from(self._ring.data, self._head % self._capacity)
-        return context, tag, length
+        """Label, tag and length of the next message, without removing it. Only if its beginning has arrived."""
+        label, tag, length, _ = _HEADER.unpack_from(self._ring.data, self._head % self._capacity)
+        return label, tag, length
 
     def read(self, arrival: IncomingMessage) -> bool:
         """Read the available part of a message into its target; returns whether the message is complete."""
