@@ -112,12 +112,12 @@ class StallWatch:
             self._send_status(RankStatus.own(self._recorder, self._ended))
 
     def beat(self, now: float) -> None:
-        """Send the status of this rank, receive that of the others, and report a stall if there is one."""
+        """Receive the status of the others, send that of this rank, and report a stall if there is one."""
+        self._listen(now)  # first, or this rank could seem to be in a call that the others have completed with it
         own = RankStatus.own(self._recorder, self._ended)
         self._send_status(own)
         was_awake = not self._is_silent(self._comm.rank, now)  # otherwise the last messages of others are old too
         self._statuses[self._comm.rank], self._heard[self._comm.rank] = own, now
-        self._listen(now)
         if was_awake and self._is_reporter(now):
             self._report_stalls(now)
 

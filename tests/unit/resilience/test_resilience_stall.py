@@ -113,6 +113,18 @@ def test_nothing_is_said_while_all_goes_well(on_ranks: Callable[..., str]) -> No
     assert on_ranks(3, test, seconds=100.0) == ""
 
 
+def test_a_call_that_ends_during_a_beat_is_no_stall(on_ranks: Callable[..., str]) -> None:
+    """On a busy node the thread may lose its core for long, and then hears news that are newer than its own."""
+
+    def test(rank: Rank) -> None:
+        rank.beat()
+        call, listen = rank.enter(1), rank.watch._listen
+        rank.watch._listen = lambda now: (call.end(), listen(now))[1]  # type: ignore[method-assign,func-returns-value]
+        rank.beat()
+
+    assert on_ranks(1, test) == ""
+
+
 def test_a_call_under_way_that_nobody_waits_for_is_no_stall(on_ranks: Callable[..., str]) -> None:
     def test(rank: Rank) -> None:
         call = rank.enter(1)
