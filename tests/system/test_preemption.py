@@ -187,7 +187,7 @@ def test_a_job_that_is_stopped_at_bad_moments(jobs: dict[str, Job], launcher: st
     assert job.num_restarts == 2  # who is asked after the last step has no reason to come back
     *first, second = job.continued_after
     assert second == 11  # the step after the checkpoint that was being written
-    if CRASHED_IN_INIT in job.log:
+    if CRASHED_IN_INIT in job.log.partition(": checkpoint ")[0]:
         assert first == []  # there was no checkpoint yet
     else:
         assert len(first) == 1
