@@ -254,7 +254,7 @@ def test_what_cannot_be_combined_is_refused(group: Group) -> None:
         (r"float64 \(3,\) with out= of float64 \(4,\)", np.zeros(3), "sum", np.zeros(4)),
         (r"float64 \(3,\) with out= of float32 \(3,\)", np.zeros(3), "sum", np.zeros(3, np.float32)),
         (r"float32 \(3,\) with out= of float32 \(1, 3\)", group.shared_array(3), "sum", of_node.reshape(1, 3)),
-        ("all ranks of a node share", of_node, "sum", None),
+        *([("all ranks of a node share", of_node, "sum", None)] if group.local_size > 1 else []),
         ("cannot communicate a builtins.list", np.zeros(1), "sum", [0.0]),
     ]:
         for algorithm in ("auto", "ring"):
