@@ -193,7 +193,7 @@ def test_a_rank_that_is_alone_makes_its_own_steps(group: Group) -> None:
     optimizers = [torch.optim.Adam(oracle.parameters(), lr=1e-2)]
     model = make_model(seed=group.rank)
     optimizers.append(torch.optim.Adam(model.parameters(), lr=1e-2))
-    _, distribution = distributed(group, model, optimizers[1], "none")
+    _, distribution = distributed(group, model, optimizers[1], "shard")  # without locks, adding 0 may undo an update
     for step in range(5):
         optimizers[0].zero_grad()
         loss_of(oracle, *learnable_batch(step)).backward()
