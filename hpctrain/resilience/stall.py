@@ -112,12 +112,12 @@ class StallWatch:
             self._send_status(RankStatus.own(self._recorder, self._ended))
 
     def beat(self, now: float) -> None:
-        """Receive the status of the others, send that of this rank, and report a stall if there is one."""
-        self._listen(now)  # first, or this rank could seem to be in a call that the others have completed with it
+        """Send the status of this rank, receive that of the others, and report a stall if there is one."""
         own = RankStatus.own(self._recorder, self._ended)
         self._send_status(own)
         was_awake = not self._is_silent(self._comm.rank, now)  # otherwise the last messages of others are old too
         self._statuses[self._comm.rank], self._heard[self._comm.rank] = own, now
+        self._listen(now)
         if was_awake and self._is_reporter(now):
             self._report_stalls(now)
 
@@ -223,7 +223,8 @@ class StallWatch:
         stalled = [waiting for waiting in view.waiting() if deadlock or waiting.seconds >= self._seconds]
         calls = {(waiting.rank, waiting.call.index) for waiting in stalled}
         if stalled and not calls & self._reported:
-            self._reported = calls
+            later = [its for its in view.waiting() if its.call.number and its.call.meets(stalled[0].call)]
+            self._reported = calls | {(its.rank, its.call.index) for its in later}  # also ranks that have waited less
             longest, why = deadlock or (stalled[0], "")
             self._report(report(view, longest))
             words = headline(view, longest)

@@ -113,16 +113,22 @@ def test_nothing_is_said_while_all_goes_well(on_ranks: Callable[..., str]) -> No
     assert on_ranks(3, test, seconds=100.0) == ""
 
 
-def test_a_call_that_ends_during_a_beat_is_no_stall(on_ranks: Callable[..., str]) -> None:
-    """On a busy node the thread may lose its core for long, and then hears news that are newer than its own."""
+def test_a_stall_is_not_reported_again_for_a_rank_that_entered_the_call_later(on_ranks: Callable[..., str]) -> None:
+    """Its last status may show it in the call when the first rank has already left."""
 
     def test(rank: Rank) -> None:
+        if rank.comm.rank == 0:
+            call = rank.enter(1)
+        time.sleep(0.25)
+        if rank.comm.rank == 1:
+            rank.enter(1)
         rank.beat()
-        call, listen = rank.enter(1), rank.watch._listen
-        rank.watch._listen = lambda now: (call.end(), listen(now))[1]  # type: ignore[method-assign,func-returns-value]
+        if rank.comm.rank == 0:
+            call.end()
+        time.sleep(0.25)
         rank.beat()
 
-    assert on_ranks(1, test) == ""
+    assert on_ranks(3, test, seconds=0.2).count("has waited for") == 1
 
 
 def test_a_call_under_way_that_nobody_waits_for_is_no_stall(on_ranks: Callable[..., str]) -> None:
