@@ -89,10 +89,14 @@ class Record:
         name = self.name.removeprefix("wait for ").removesuffix("_async")
         return name, name != self.name
 
+    @property
+    def collective(self) -> tuple[str, int, str, str]:
+        """What the records of one collective have in common on all its ranks."""
+        return self.group, self.number, self.name, self.op
+
     def meets(self, other: Record) -> bool:
         """Whether two records, of different ranks, belong to the same collective."""
-        ours, theirs = ((of.group, of.number, of.name, of.op) for of in (self, other))
-        return ours == theirs
+        return self.collective == other.collective
 
     @property
     def is_training(self) -> bool:

@@ -69,7 +69,7 @@ class StallWatch:
         self._buffers = {rank: np.empty(NUM_BYTES, np.uint8) for rank in self._others if comm.rank in self._listeners}
         self._arrivals: dict[int, Request] = {}
         self._departures: dict[int, Request] = {}
-        self._reported: set[tuple[str, int, str] | tuple[int, int]] = set()  # the calls of the last report
+        self._reported: set[tuple[str, int, str, str] | tuple[int, int]] = set()  # the calls of the last report
         self._is_deadlock = False  # whether there seems to be one, which is not reported yet
         self._ended = False
         self._over = False
@@ -222,9 +222,7 @@ class StallWatch:
             deadlock = None
         stalled = [waiting for waiting in view.waiting() if deadlock or waiting.seconds >= self._seconds]
         # A collective is the same on all its ranks, also on those that enter it after the report.
-        calls = {
-            (call.group, call.number, call.name) if call.number else (rank, call.index) for rank, call, _ in stalled
-        }
+        calls = {call.collective if call.number else (rank, call.index) for rank, call, _ in stalled}
         if stalled and not calls & self._reported:
             self._reported = calls
             longest, why = deadlock or (stalled[0], "")
