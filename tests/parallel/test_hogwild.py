@@ -193,7 +193,8 @@ def test_a_rank_that_is_alone_makes_its_own_steps(group: Group) -> None:
     optimizers = [torch.optim.Adam(oracle.parameters(), lr=1e-2)]
     model = make_model(seed=group.rank)
     optimizers.append(torch.optim.Adam(model.parameters(), lr=1e-2))
-    _, distribution = distributed(group, model, optimizers[1], "shard")  # without locks, adding 0 may undo an update
+    locking = "shard" if group.size > 1 else "none"  # without locks, another rank that adds 0 may undo an update
+    _, distribution = distributed(group, model, optimizers[1], locking)
     for step in range(5):
         optimizers[0].zero_grad()
         loss_of(oracle, *learnable_batch(step)).backward()
