@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import copy
 import gc
-import os
-import threading
 import weakref
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import small_job
 import torch
+from leaks import check_nothing_is_left
 from several_nodes import SeveralNodes
 from small_job import SAMPLES, global_batch, loss_of
 
@@ -27,7 +25,6 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel import registry
 from hpctrain.parallel.execution_mode import Asynchronous
 
 ONE_MODEL: dict[str, dict[str, Any]] = {  # each step is that of one rank with the whole batch
@@ -310,12 +307,6 @@ def test_a_model_without_torch(group: Group, name: str) -> None:
     assert group.comm.gather_objects(told).count(told) == group.size
 
 
-def held() -> tuple[int, int, int, int]:
-    mappings = Path("/proc/self/maps").read_text().count("hpctrain")
-    threads = max(2, threading.active_count())  # which end when they have been idle, those of earlier tests too
-    return len(os.listdir("/proc/self/fd")), mappings, threads, len(registry._MODELS)
-
-
 @pytest.mark.many_cases
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=STRATEGIES)
 def test_a_model_that_is_distributed_again_and_again_leaves_nothing_behind(
@@ -329,11 +320,7 @@ def test_a_model_that_is_distributed_again_and_again_leaves_nothing_behind(
         train(model, optimizer, range(1))
         hpctrain.close(model)
 
-    once()
-    before = held()
-    for _ in range(10):
-        once()
-    assert all(now <= then for now, then in zip(held(), before, strict=True))
+    check_nothing_is_left(once)
     assert hooks_of(model, optimizer) == 0
 
 
@@ -366,9 +353,7 @@ def test_stages_are_ordinary_layers_again_and_leave_nothing_behind(group: Group)
         hpctrain.distribute(stage, optimizer, group=group)
     gone = [weakref.ref(stage)]
     del stage, optimizer
-    before = held()
-    gone += [weakref.ref(once()) for _ in range(10)]
-    assert all(now <= then for now, then in zip(held(), before, strict=True))
+    check_nothing_is_left(lambda: gone.append(weakref.ref(once())))
     gc.collect()
     assert not any(its() for its in gone)
 

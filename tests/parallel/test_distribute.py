@@ -6,18 +6,16 @@ import copy
 import gc
 import io
 import math
-import os
-import threading
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import pytest
 import safetensors.torch
 import torch
+from leaks import check_nothing_is_left
 from several_nodes import SeveralNodes
 from small_job import SAMPLES, global_batch, loss_of
 
@@ -578,16 +576,7 @@ def test_models_that_are_made_again_and_again_leave_nothing_behind(nodes: Group)
         hpctrain.distribute(model, optimizer, group=nodes)
         step_serially(model, optimizer, range(2))
 
-    def held() -> tuple[int, int, int]:
-        gc.collect()
-        mappings = Path("/proc/self/maps").read_text().count("hpctrain-")
-        return len(os.listdir("/proc/self/fd")), mappings, threading.active_count()
-
-    make()
-    before = held()
-    for _ in range(10):
-        make()
-    assert all(now <= then for now, then in zip(held(), before, strict=True))  # threads of tests before may have ended
+    check_nothing_is_left(make, collect=True)
 
 
 def test_a_model_outlives_its_optimizer(group: Group) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import copy
-import gc
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from leaks import check_nothing_is_left
 from small_job import SAMPLES, global_batch, make_model
 
 import hpctrain
@@ -451,14 +450,8 @@ def test_gradients_that_are_read_are_ones_own_and_tracked_as_they_are_left(group
     assert torch.equal(*runs)
 
 
-def test_models_that_are_made_again_and_again_leave_no_thread_behind(group: Group) -> None:
-    for _ in range(5):
-        Run(group, overlap=True).steps(0, 1, 2).distribution.plan.state()
-    gc.collect()
-    left = [thread for thread in threading.enumerate() if thread.name.startswith("gossip")]
-    for thread in left:
-        thread.join(timeout=30)
-    assert not any(thread.is_alive() for thread in left)
+def test_models_that_are_made_again_and_again_leave_nothing_behind(group: Group) -> None:
+    check_nothing_is_left(lambda: Run(group, overlap=True).steps(0, 1, 2).distribution.plan.state(), collect=True)
 
 
 def test_impossible_graphs_are_refused(group: Group, tmp_path: Path) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import copy
-import gc
-import threading
 from collections.abc import Callable
 
 import numpy as np
 import pytest
 import torch
+from leaks import check_nothing_is_left
 from small_job import SAMPLES, global_batch, make_model
 
 import hpctrain
@@ -352,14 +351,8 @@ def test_bytes_sent_are_those_of_an_all_reduce_in_each_interval(group: Group) ->
     metered.close()
 
 
-def test_models_that_are_gone_leave_no_thread_behind(group: Group) -> None:
-    for _ in range(3):
-        train(group, 3, strategy="local_sgd", sync_every=1, overlap=True)
-    gc.collect()
-    threads = [thread for thread in threading.enumerate() if thread.name.startswith("averages")]
-    for thread in threads:
-        thread.join(timeout=30)
-    assert not any(thread.is_alive() for thread in threads)
+def test_models_that_are_gone_leave_nothing_behind(group: Group) -> None:
+    check_nothing_is_left(lambda: train(group, 3, strategy="local_sgd", sync_every=1, overlap=True), collect=True)
 
 
 def test_distribute_takes_the_settings(group: Group) -> None:
