@@ -2,9 +2,9 @@
 
 Each job runs with `auto`, and with strategies and meshes that it may choose from, named; on this machine, and on up to
 four hosts made of network namespaces (root) with links of 1 Gbit/s or 100 Mbit/s. All of them take turns in the same
-processes, and those that are clearly slower drop out early. A step is the median of a run on its slowest rank, and of
-all runs of that strategy and mesh, named or chosen. "off" is how much longer a step takes with what `auto` took than
-with the best that was measured; `auto` chooses three times, and the median counts. The forecast, with its interval, is
+processes, and those that are clearly slower drop out early. A step is the median of a run on its slowest rank. "off" is
+how much longer a step takes with what `auto` took, named or chosen, than with the best that was measured: the median of
+their ratios in the same turns. `auto` chooses three times, and the median counts. The forecast, with its interval, is
 that of `auto` for what it took; "auto's step" is what its runs then measured.
 """
 
@@ -118,11 +118,22 @@ def _of_auto(runs: Sequence[Run]) -> list[Run]:
 
 
 def _off(runs: Sequence[Run]) -> tuple[float, str, float]:
-    """How much longer the choice takes than the best; what that is, and the seconds of its step."""
-    ways = {its["taken"] for its in runs}
-    steps = {way: median(its["seconds"] for its in runs if its["taken"] == way) for way in ways}
-    best = min(steps, key=steps.__getitem__)
-    return median(steps[its["taken"]] for its in _of_auto(runs)) / steps[best] - 1, best, steps[best]
+    """How much longer the choice takes than the best; what that is, and the seconds of its step.
+
+    The speed of a machine drifts, and ways do not all run in the same turns: so only steps of one turn are compared.
+    """
+    seconds: defaultdict[str, defaultdict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for its in runs:
+        seconds[its["taken"]][its["turn"]].append(its["seconds"])
+    steps = {way: {turn: median(found) for turn, found in turns.items()} for way, turns in seconds.items()}
+
+    def ratio(taken: str, other: str) -> float:
+        turns = steps[taken].keys() & steps[other].keys()  # none: the other had dropped out, as clearly slower
+        return median(steps[taken][turn] / steps[other][turn] for turn in turns) if turns else 0.0
+
+    ratios = {way: median(ratio(its["taken"], way) for its in _of_auto(runs)) for way in steps}
+    best = max(ratios, key=ratios.__getitem__)
+    return ratios[best] - 1, best, median(steps[best].values())
 
 
 def _table(runs: Sequence[Run]) -> Sequence[Sequence[str]]:
