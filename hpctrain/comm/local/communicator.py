@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import NoReturn, TypeVar
 
@@ -86,6 +88,7 @@ class LocalCommunicator:
         self._label = label
         self._mailbox = mailbox
         self._context = context
+        self._free: Callable[[], object] | None = None  # frees the context, once
         self._members = members
         self._barrier = Barrier(mailbox.memory, context, members, mailbox.process.rank)
         self.rank = members.index(mailbox.process.rank)
@@ -141,13 +144,19 @@ class LocalCommunicator:
         return SharedWindow(self, num_bytes)
 
     def split(self, color: int, key: int = 0) -> LocalCommunicator:
-        """Uses the first context that is free on all ranks, like MPICH. One thread at a time."""
+        """Uses the first context that is free on all ranks, like MPICH. One thread at a time.
+
+        Freeing a context needs no other rank, so the garbage collector frees that of a group that was not closed.
+        """
         mailbox, memory = self._mailbox, self._mailbox.memory
         own = mailbox.process.rank
         counted = max(memory.words[memory.barrier(context, own)] for context in range(CONTEXTS))
-        gathered = self.gather_objects((color, key, mailbox.contexts, counted, mailbox.last_label))
+        gathered = self.gather_objects((color, key, mailbox.contexts.copy(), counted, mailbox.last_label))
         colors, keys, used, counts, labels = zip(*gathered, strict=True)
         free = set(range(CONTEXTS)).difference(*used)
+        if not free:
+            gc.collect()
+            free = set(range(CONTEXTS)).difference(*self.gather_objects(mailbox.contexts.copy()))
         if not free:
             raise CommunicationError(f"{CONTEXTS} groups are open, the maximum: close() unused ones")
         context = min(free)
@@ -156,6 +165,7 @@ class LocalCommunicator:
         chosen = sorted((rank for rank, its in enumerate(colors) if its == color), key=keys.__getitem__)
         part = LocalCommunicator(mailbox, context, [self._members[rank] for rank in chosen], mailbox.last_label)
         part._barrier.begin_at(max(counts))
+        part._free = weakref.finalize(part, mailbox.contexts.discard, context)
         return part
 
     def create_group(self, ranks: Sequence[int]) -> LocalCommunicator:
@@ -176,8 +186,8 @@ class LocalCommunicator:
 
     def close(self) -> None:
         """Frees the context, unless it is that of the world, which later calls use again."""
-        if self._context != _WORLD:
-            self._mailbox.contexts.discard(self._context)
+        if self._free is not None:
+            self._free()
 
     def _send(self, payload: memoryview, dest: int, tag: int) -> PostedSend:
         send = PostedSend(self._label, self._member(dest), tag, payload)

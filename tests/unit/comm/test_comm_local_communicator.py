@@ -251,6 +251,30 @@ def test_too_many_open_groups_are_an_error(on_ranks: Callable) -> None:
     on_ranks(2, work)
 
 
+def test_groups_that_nothing_refers_to_are_not_open(on_ranks: Callable) -> None:
+    def work(comm: LocalCommunicator) -> None:
+        comm._mailbox.contexts.update(range(CONTEXTS - 1))
+        for _ in range(3):
+            cycle = [comm.split(0)]
+            cycle[0].barrier()
+            cycle.append(cycle)  # as the parts of a model refer to each other
+            del cycle
+
+    on_ranks(2, work)
+
+
+def test_closing_a_group_again_does_not_free_the_context_of_another(on_ranks: Callable) -> None:
+    def work(comm: LocalCommunicator) -> None:
+        first = comm.split(0)
+        first.close()
+        second = comm.split(0)
+        first.close()
+        del first
+        assert comm.split(0)._context != second._context
+
+    on_ranks(2, work)
+
+
 def until_it_is_true(request: LocalRequest) -> None:
     while not request.test():
         pass
