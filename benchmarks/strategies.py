@@ -42,21 +42,14 @@ from strategies_plot import draw
 from strategies_report import cells, fill_in, rates_table, sections
 from strategies_runs import Run, best_factors, read_runs
 
+GPT = ["model.layers=2", "model.width=192", "optimizer.lr=0.0015", "schedule.name=constant", "schedule.warmup_steps=10"]
 WORKLOADS: Mapping[str, Workload] = {
     "gpt": Workload(
-        "jobs/stdlib_gpt.toml",
-        [
-            "model.layers=2",
-            "model.width=192",
-            "training.batch_size=16",
-            "optimizer.lr=0.0015",
-            "schedule.name=constant",
-            "schedule.warmup_steps=10",
-        ],
-        steps=56,
-        every=7,
-        held_out=96,
-        target=2.7,
+        "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=16"], steps=56, every=7, held_out=96, target=2.7
+    ),
+    # Less to compute for the same messages, as if ranks had more cores: alone they are about 6.5 times as fast as DDP.
+    "gpt batch 8": Workload(
+        "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=8"], steps=84, every=7, held_out=96, target=2.7
     ),
     "cnn": Workload(
         "jobs/digits_cnn.toml",
@@ -73,6 +66,7 @@ OTHERS = "gpt-100mbit-others"  # with one seed, when all else is done
 # In the order of their worth, where time is short: workload, place, contenders.
 CASES: Mapping[str, tuple[str, str, Sequence[str]]] = {
     "gpt-100mbit": ("gpt", "100mbit", MORE),
+    "gpt8-100mbit": ("gpt batch 8", "100mbit", (*FEW, ALONE)),
     "gpt-slow": ("gpt", SLOW_RANK, ("DDP", "all_reduce", "asynchronous", "hogwild", "bounded")),
     "cnn-100mbit": ("cnn", "100mbit", FEW),
     "gpt-1gbit": ("gpt", "1gbit", FEW),
