@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import threading
 from collections.abc import Callable
 
 import numpy as np
@@ -251,7 +253,16 @@ def test_too_many_open_groups_are_an_error(on_ranks: Callable) -> None:
     on_ranks(2, work)
 
 
-def test_groups_that_nothing_refers_to_are_not_open(on_ranks: Callable) -> None:
+def test_groups_that_nothing_refers_to_are_not_open(on_ranks: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+    collect, lock = gc.collect, threading.Lock()
+
+    def in_turns() -> None:
+        """These ranks are threads, and `gc.collect` returns at once while another thread collects."""
+        with lock:
+            collect()
+
+    monkeypatch.setattr(gc, "collect", in_turns)
+
     def work(comm: LocalCommunicator) -> None:
         comm._mailbox.contexts.update(range(CONTEXTS - 1))
         for _ in range(3):
