@@ -47,7 +47,7 @@ WORKLOADS: Mapping[str, Workload] = {
     "gpt": Workload(
         "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=16"], steps=56, every=7, held_out=96, target=2.7
     ),
-    # Less to compute for the same messages, as if ranks had more cores: alone they are about 6.5 times as fast as DDP.
+    # Less to compute for the same messages, as if ranks had more cores: alone they are about 6.6 times as fast as DDP.
     "gpt batch 8": Workload(
         "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=8"], steps=84, every=7, held_out=96, target=2.7
     ),
