@@ -35,16 +35,19 @@ def cut_buckets(entries: Sequence[BucketParameter], bucket_bytes: int, fewest: i
 
     Parameters are taken from the last to the first, because backward computes their gradients in that order: the first
     bucket is complete first. A parameter is never split, and belongs to exactly one bucket. Buckets of a small
-    model are smaller, down to 256 KiB, so that there are about `fewest` of them.
+    model are smaller, down to 256 KiB, so that there are about `fewest` of them. These are filled beyond their share
+    instead of staying below it, which would leave buckets with only a bias, or a short last one.
     """
     total = sum(entry.size * entry.itemsize for entry in entries)
-    bucket_bytes = min(bucket_bytes, max(total // fewest, SMALLEST_BYTES))
+    share = max(total / fewest, SMALLEST_BYTES)
     buckets: list[list[Slot]] = []
     open_buckets: dict[str, list[Slot]] = {}
     for index in reversed(range(len(entries))):
         entry = entries[index]
         bucket = open_buckets.get(entry.kind)
-        if bucket is None or (bucket[-1].stop + entry.size) * entry.itemsize > bucket_bytes:
+        used = bucket[-1].stop * entry.itemsize if bucket else 0
+        is_full = (used >= share and entry.size > 0) or used + entry.size * entry.itemsize > bucket_bytes
+        if bucket is None or is_full:
             bucket = open_buckets[entry.kind] = []
             buckets.append(bucket)
         start = bucket[-1].stop if bucket else 0

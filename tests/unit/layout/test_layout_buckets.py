@@ -42,3 +42,11 @@ def test_gradients_of_a_small_model_are_sent_in_several_parts_during_backward() 
     assert len(cut_buckets(parameters, 2**22, fewest=16)) == 16
     assert len(cut_buckets(parameters[:1] * 64, 2**22, fewest=16)) == 16  # not more of a larger model
     assert len(cut_buckets(parameters, 2**19, fewest=16)) == 16
+
+
+def test_a_small_model_has_no_bucket_with_only_a_bias_and_no_more_than_it_asks_for() -> None:
+    sizes = [50_000, *[150_000, 800] * 6]  # an embedding, and layers with weights and a bias
+    parameters = [BucketParameter(str(index), size, 4, "float32") for index, size in enumerate(sizes)]
+    assert [bucket[-1].stop for bucket in cut_buckets(parameters, 2**22, fewest=16)] == [*[150_800] * 6, 50_000]
+    assert len(cut_buckets(parameters[1:-2], 2**22, fewest=2)) == 2
+    assert len(cut_buckets([BucketParameter("empty", 0, 4, "float32"), *parameters], 2**22)) == 1
