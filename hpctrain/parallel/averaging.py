@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpctrain.arrays.library import host_buffer
+from hpctrain.collectives import direct
 from hpctrain.collectives.all_gather import all_gather, all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
@@ -97,15 +98,21 @@ class BackgroundCollectives:
         self.size = channel.size
 
     def mean(self, array: np.ndarray) -> Steps[None]:
-        """Uses a ring."""
+        """Uses a ring, unless the array is short."""
+        if direct.suits(self._channel, [array]):
+            return direct.all_reduce_steps(self._channel, array, Op.MEAN)
         return ring_steps(self._channel, array, Op.MEAN)
 
     def all_gather(self, parts: Sequence[np.ndarray]) -> Steps[None]:
-        """Uses a ring."""
+        """Uses a ring, unless the parts are short."""
+        if direct.suits(self._channel, parts):
+            return direct.all_gather_steps(self._channel, parts)
         return all_gather_steps(self._channel, [segments(part) for part in parts])
 
     def all_to_all(self, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> Steps[None]:
-        """Uses pairwise exchanges."""
+        """Uses pairwise exchanges, unless the arrays are short."""
+        if direct.suits(self._channel, outgoing):
+            return direct.all_to_all_steps(self._channel, outgoing, incoming)
         return all_to_all_steps(self._channel, outgoing, incoming)
 
 
