@@ -26,6 +26,11 @@ from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Paylo
 from hpctrain.layout.blocks import blocks
 
 _LARGEST = np.finfo(np.float16).max
+_PIECE = 2**16  # numbers that are converted at a time: the temporary arrays of a conversion stay in a core's cache
+
+
+def _pieces(array: np.ndarray) -> list[slice]:
+    return [slice(start, start + _PIECE) for start in range(0, array.size, _PIECE)]
 
 
 class Half(Compressor):
@@ -56,21 +61,27 @@ class Half(Compressor):
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """See the module."""
         cuts = blocks(owed.size, ranks.size)
-        outgoing = [self.take(owed[cut]) for cut in cuts]
-        incoming = [np.empty_like(outgoing[ranks.rank]) for _ in cuts]
-        yield from ranks.all_to_all(outgoing, incoming)
         own = cuts[ranks.rank]
-        mean[...] = 0
-        for payload in incoming:
-            self.add(payload, mean[own])
-        mean[own] /= ranks.size
-        parts = [np.empty_like(payload) for payload in outgoing]
-        parts[ranks.rank] = self.take(mean[own])
-        owed[own] += ranks.size * mean[own]
+        words = self._take_words(owed)
+        parts = [words[cut] for cut in cuts]
+        incoming = np.empty((ranks.size, own.stop - own.start), np.uint16)
+        yield from ranks.all_to_all(parts, list(incoming))
+        error = mean[own]  # until it is rounded, the mean of this block
+        for cut in _pieces(error):
+            error[cut] = sum(self.numbers(incoming[:, cut]).astype(mean.dtype, copy=False)) / ranks.size
+        words[own] = self._take_words(error)
+        owed[own] += ranks.size * error
         yield from ranks.all_gather(parts)
-        mean[own] = 0
-        for cut, part in zip(cuts, parts, strict=True):
-            self.add(part, mean[cut])
+        for cut in _pieces(mean):
+            mean[cut] = self.numbers(words[cut])
+
+    def _take_words(self, owed: Numbers) -> np.ndarray:
+        """Like `take`, as uint16 words."""
+        words = np.empty(owed.size, np.uint16)
+        for cut in _pieces(owed):
+            words[cut] = self.words(owed[cut])
+            owed[cut] -= self.numbers(words[cut])
+        return words
 
 
 class Fp16(Half):
