@@ -66,7 +66,7 @@ OTHERS = "gpt-100mbit-others"  # with one seed, when all else is done
 # In the order of their worth, where time is short: workload, place, contenders.
 CASES: Mapping[str, tuple[str, str, Sequence[str]]] = {
     "gpt-100mbit": ("gpt", "100mbit", MORE),
-    "gpt8-100mbit": ("gpt batch 8", "100mbit", (*FEW, ALONE)),
+    "gpt8-100mbit": ("gpt batch 8", "100mbit", (*FEW, "powersgd bf16", ALONE)),
     "gpt-slow": ("gpt", SLOW_RANK, ("DDP", "all_reduce", "asynchronous", "hogwild", "bounded")),
     "cnn-100mbit": ("cnn", "100mbit", FEW),
     "gpt-1gbit": ("gpt", "1gbit", FEW),

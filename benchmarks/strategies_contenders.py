@@ -88,12 +88,16 @@ def hpctrain(strategy: str, **settings: Any) -> Callable[..., AbstractContextMan
 ALONE = "alone"  # nobody sends anything: how fast training could be, not how good
 CONTENDERS: Mapping[str, Contender] = {
     "DDP": Contender(ddp(), is_exact=True),
+    # Not in 16 bits: on CPUs torch refuses bf16_compress_wrapper, and with fp16_compress_wrapper it took 36 s, not 21.
     "DDP PowerSGD": Contender(ddp(matrix_approximation_rank=8, start_powerSGD_iter=2)),
     "all_reduce": Contender(hpctrain("all_reduce"), is_exact=True),
     "local_sgd": Contender(hpctrain("local_sgd", sync_every=8)),
     "local_sgd streaming": Contender(hpctrain("local_sgd", sync_every=8, fragments=8, overlap=True)),
     "diloco": Contender(hpctrain("diloco", sync_every=8, outer_momentum=0.5)),
     "powersgd": Contender(hpctrain("all_reduce", compression="powersgd", compression_rank=8)),
+    "powersgd bf16": Contender(
+        hpctrain("all_reduce", compression="powersgd", compression_rank=8, compression_precision="bf16")
+    ),
     "powersgd rank 4": Contender(hpctrain("all_reduce", compression="powersgd", compression_rank=4)),
     "top_k": Contender(hpctrain("all_reduce", compression="top_k", compression_ratio=0.01)),
     "bf16": Contender(hpctrain("all_reduce", compression="bf16")),

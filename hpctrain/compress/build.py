@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -24,6 +24,7 @@ def build_compressor(
     dtype: np.dtype[Any],
     ratio: float = 0.01,
     rank: int = 2,
+    precision: Literal["full", "bf16"] = "full",
     seed: int = 0,
     bucket: int = 0,
     parameters: Iterable[tuple[int, Sequence[int]]] = (),
@@ -35,6 +36,7 @@ def build_compressor(
         dtype: of the uncompressed numbers in the bucket, float32 or float64.
         ratio: top_k, random_k: fraction of the numbers that is sent, above 0 and at most 1.
         rank: powersgd: rank of the matrices that are sent, at least 1.
+        precision: powersgd: of the numbers that are sent.
         seed: random_k, powersgd: of the random positions, and of the initial matrices.
         bucket: its number, which is also part of the key of random numbers.
         parameters: powersgd: start of each parameter in the bucket, and its shape.
@@ -45,6 +47,7 @@ def build_compressor(
         raise SettingsError(f"parallel.compression_ratio is {ratio}, but must be above 0 and at most 1")
     if rank < 1:
         raise SettingsError(f"parallel.compression_rank is {rank}, but must be at least 1")
+    wire = Bf16() if precision == "bf16" else Uncompressed()
     builders: Mapping[str, Callable[[], Compressor]] = {
         "none": Uncompressed,
         "fp16": Fp16,
@@ -53,7 +56,7 @@ def build_compressor(
         "sign": Sign,
         "top_k": lambda: TopK(ratio),
         "random_k": lambda: RandomK(ratio, seed, bucket),
-        "powersgd": lambda: PowerSgd(matrices_in(parameters, rank), rank, dtype, seed, bucket),
+        "powersgd": lambda: PowerSgd(matrices_in(parameters, rank), rank, dtype, seed, bucket, wire),
     }
     if name not in builders:
         raise SettingsError(f'unknown compression "{name}": use one of {", ".join(builders)}')

@@ -15,7 +15,8 @@ with the first all-reduce.
 The exchanged numbers are bitwise the same on all ranks. The results computed from them are too, unless processors of
 different kinds round the last bit differently.
 
-Numbers of a payload: r (n + m) for each matrix, and all others.
+Numbers of a payload: r (n + m) for each matrix, and all others. They may be sent in 16 bits. Rounding P only changes
+the basis, on all ranks alike; the errors of Q and of the other parameters go into the residual.
 
 Vogels, Karimireddy and Jaggi 2019, "PowerSGD: practical low-rank gradient compression", algorithms 1 and 2, with one
 difference: the residual of a rank is the error of its own share, while theirs is the error of the mean. The sum over
@@ -66,9 +67,19 @@ class PowerSgd(Compressor):
     reducible = True
 
     def __init__(
-        self, matrices: Sequence[BucketMatrix], rank: int, dtype: np.dtype[Any], seed: int, bucket: int
+        self,
+        matrices: Sequence[BucketMatrix],
+        rank: int,
+        dtype: np.dtype[Any],
+        seed: int,
+        bucket: int,
+        wire: Compressor,
     ) -> None:
-        """For buckets of numbers of `dtype`; the first Q is random, a function of (seed, bucket)."""
+        """For buckets of numbers of `dtype`; the first Q is random, a function of (seed, bucket).
+
+        `wire` sends the numbers of a payload: `Uncompressed`, or one that rounds them.
+        """
+        self._wire = wire
         self._matrices = sorted(matrices, key=lambda matrix: matrix.start)
         self._rank = rank
         self._lefts = _stacked([matrix.rows for matrix in self._matrices])
@@ -79,38 +90,39 @@ class PowerSgd(Compressor):
 
     def payload_bytes(self, length: int, itemsize: int) -> int:
         """Both factors of all matrices, and the other parameters."""
-        factors = sum(self._rank * (matrix.rows + matrix.columns) for matrix in self._matrices)
-        return (factors + self._num_rest(length)) * itemsize
+        return self._wire.payload_bytes(self._num_sent(length), itemsize)
 
     def encode(self, values: Numbers) -> Payload:
         """This rank's own factors. Counts as a step: the next one starts from their Q."""
         first = self._left_factors(values)
         right = self._right_factors(values, first)
         self._go_on_from(right)
-        return np.concatenate([first, right.reshape(-1)]).view(np.uint8)
+        return self._wire.encode(np.concatenate([first, right.reshape(-1)]))
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Multiplies the factors."""
-        numbers = payload.view(target.dtype)
+        numbers = np.zeros(self._num_sent(target.size), target.dtype)
+        self._wire.add(payload, numbers)
         first, right = np.split(numbers, [numbers.size - self._warm.size])
         self._add_products(first, right.reshape(self._warm.shape), target, weight)
         self._add_rest(first, target, weight)
 
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """Uses two all-reduces."""
-        first = self._left_factors(owed)
-        yield from ranks.mean(first)
-        right = self._right_factors(owed, first)
-        self._add_products(first, right, owed, -1.0)
-        for gap in self._gaps(owed.size):
-            owed[gap] = 0
-        yield from ranks.mean(right.reshape(-1))
+        first_error = self._left_factors(owed)  # until it is sent, this rank's own numbers
+        first = np.empty_like(first_error)
+        yield from self._wire.average(first_error, first, ranks)
+        own_right = self._right_factors(owed, first)
+        right_error, right = own_right.copy(), np.empty_like(own_right)
+        yield from self._wire.average(right_error.reshape(-1), right.reshape(-1), ranks)
+        self._add_products(first, own_right - right_error, owed, -1.0)
         left = self._left(first)
         for matrix, rows, columns in self._places():
             np.matmul(left[rows], right[columns].T, out=matrix.of(mean))
         for gap in self._gaps(mean.size):
-            mean[gap] = 0
+            mean[gap] = owed[gap] = 0
         self._add_rest(first, mean, 1.0)
+        self._add_rest(first_error, owed, 1.0)
         self._go_on_from(right)
 
     def state(self) -> dict[str, np.ndarray]:
@@ -165,6 +177,9 @@ class PowerSgd(Compressor):
 
     def _left(self, first: np.ndarray) -> np.ndarray:
         return first[: self._num_left].reshape(-1, self._rank)
+
+    def _num_sent(self, length: int) -> int:
+        return self._num_left + self._num_rest(length) + self._warm.size
 
     def _num_rest(self, length: int) -> int:
         return sum(gap.stop - gap.start for gap in self._gaps(length))

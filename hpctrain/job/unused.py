@@ -68,6 +68,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "parallel.max_staleness": {"parallel.strategy": having("max_staleness"), "parallel.consistency": ("bounded",)},
     "parallel.compression_ratio": {"parallel.compression": ("top_k", "random_k")},
     "parallel.compression_rank": {"parallel.compression": ("powersgd",)},
+    "parallel.compression_precision": {"parallel.compression": ("powersgd",)},
     "parallel.error_feedback": {"parallel.compression": _COMPRESSED},
     "comm.tuning_file": {"comm.algorithm": ("auto",)},
     "comm.verify_action": {"comm.verify_every": range(1, _MANY)},

@@ -123,6 +123,7 @@ def compressor_of(settings: Parallel, seed: int, number: int, dtype: np.dtype[An
         dtype=dtype,
         ratio=settings.compression_ratio,
         rank=settings.compression_rank,
+        precision=settings.compression_precision,
         seed=seed,
         bucket=number,
         parameters=places,

@@ -19,7 +19,7 @@ from hpctrain.parallel.registry import distribution_of
 
 pytestmark = pytest.mark.many_cases
 
-LOSSY = ["fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd"]
+LOSSY = ["fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd", "powersgd bf16"]
 BY_ALL_REDUCE = ["random_k", "powersgd"]  # which on one node sends nothing; with rings see tests/unit/compress
 NEARLY_LOSSLESS = {"fp16": 1e-3, "bf16": 1e-2, "int8": 2e-2}  # and what one step may differ by, relative
 SHAPES = ((64, 32), (64,), (10, 64), (10,))  # of the model below; the last three share a bucket
@@ -45,6 +45,9 @@ def trained(group: Group, steps: int, lr: float = 0.1, **settings: object) -> to
 
 def asked(name: str) -> dict[str, object]:
     """The settings of a compression."""
+    name, _, precision = name.partition(" ")
+    if precision:
+        return {"compression": name, "compression_precision": precision}
     return {"compression": name, **({"compression_ratio": 0.1} if name in ("top_k", "random_k") else {})}
 
 
@@ -82,6 +85,7 @@ def sent_in_a_step(group: Group, **settings: object) -> int:
 def by_formula(name: str, senders: int) -> int:
     """The bytes of the gradients of a step."""
     buckets = (SHAPES[1:], SHAPES[:1])  # which are filled from the last parameter
+    name, _, precision = name.partition(" ")
     expected = 0
     for number, shapes in enumerate(buckets):
         starts = np.cumsum([0, *(int(np.prod(shape)) for shape in reversed(shapes))]).tolist()
@@ -90,6 +94,7 @@ def by_formula(name: str, senders: int) -> int:
             dtype=np.dtype(np.float32),
             ratio=0.1,
             rank=2,
+            precision=precision or "full",
             bucket=number,
             parameters=list(zip(starts, reversed(shapes), strict=False)),
         )
@@ -118,13 +123,15 @@ def nodes(group: Group) -> Iterator[Group]:
 def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool) -> None:
     model = trained(nodes, 5, read_gradients=read_gradients, **asked(name))
     plan, found = distribution_of(model, "").plan, weights(model)
-    assert plan.gradient_sync.description == f"node_shared (2 nodes, {name} between them)"
+    assert plan.gradient_sync.description == f"node_shared (2 nodes, {name.split()[0]} between them)"
     assert len(set(nodes.comm.gather_objects(found.tobytes()))) == 1
     residuals = [its for its in plan.state() if its.endswith("/residual")]
     assert sum(nodes.comm.gather_objects(len(residuals))) == 2 * 2, "one for each node and bucket"
     before = weights(make_model())
     if name in BY_ALL_REDUCE:  # linear, so it does not matter who compresses
         expected, most = trained(nodes, 5, gradient_sync="replicated", **asked(name)), 1e-4
+    elif name == "powersgd bf16":
+        expected, most = trained(nodes, 5, **asked("powersgd")), NEARLY_LOSSLESS["bf16"]
     elif name in NEARLY_LOSSLESS:  # each rank counts equally, however many its node has
         expected, most = trained(nodes, 5), NEARLY_LOSSLESS[name]
     else:

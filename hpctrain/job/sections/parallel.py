@@ -192,6 +192,9 @@ class Parallel(Section):
         0.01, gt=0.0, le=1.0, description="top_k, random_k: fraction of the numbers that is sent"
     )
     compression_rank: int = Field(2, ge=1, description="powersgd: rank of the matrices that are sent")
+    compression_precision: Literal["full", "bf16"] = Field(
+        "full", description="powersgd: of the numbers that are sent; bf16 halves the bytes of float32"
+    )
     error_feedback: Literal["keep", "reset"] = Field(
         "keep",
         description="compression: errors from before the start of a continued run: add them to its first step "

@@ -22,7 +22,7 @@ from hpctrain.compress.error_feedback import ErrorFeedback
 sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
 from threads_world import run
 
-LOSSY = ["fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd"]
+LOSSY = ["fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd", "powersgd bf16"]
 NAMES = ["none", *LOSSY]
 LENGTHS = [0, 1, 7, 8, 255, 256, 257, 1023, 1024, 1025, 2500]
 
@@ -49,9 +49,9 @@ class Rings:
 def build(name: str, length: int, dtype: str = "float32", **settings: float) -> Compressor:
     """With a matrix in the middle of the bucket, if it is long enough."""
     parameters = [(0, (length,))] if length < 1000 else [(3, (20, 30)), (603, (length - 603,))]
-    return build_compressor(
-        name, **({"dtype": np.dtype(dtype), "ratio": 0.05, "parameters": parameters, "seed": 3} | settings)
-    )
+    name, _, precision = name.partition(" ")
+    usual = {"dtype": np.dtype(dtype), "ratio": 0.05, "parameters": parameters, "seed": 3}
+    return build_compressor(name, precision=precision or "full", **(usual | settings))
 
 
 def averages(make: Callable[[], Compressor], steps: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, int]:

@@ -11,12 +11,12 @@ from hpctrain.compress.power_sgd import PowerSgd
 from hpctrain.errors import SettingsError
 
 FLOAT32 = np.dtype("float32")
+KINDS = [name for name in NAMES if " " not in name]  # without a precision
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", KINDS)
 def test_every_name_builds_one_of_its_own(name: str) -> None:
-    kinds = {type(build_compressor(other, dtype=FLOAT32)) for other in NAMES}
-    assert len(kinds) == len(NAMES)
+    assert len({type(build_compressor(other, dtype=FLOAT32)) for other in KINDS}) == len(KINDS)
     assert build_compressor(name, dtype=FLOAT32).payload_bytes(100, 4) > 0
 
 

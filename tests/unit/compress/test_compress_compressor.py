@@ -83,7 +83,8 @@ def test_fewer_bytes_travel_than_without(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "expected"),
     [("fp16", 2 * 3 * 5000), ("int8", 3 * 4 * (2500 + 40)), ("sign", 3 * 4 * (313 + 12)), ("top_k", 3 * 4 * 125 * 8),
-     ("random_k", 2 * 3 * 125 * 4), ("powersgd", 2 * 3 * 4 * (2 * 50 + 1900))],
+     ("random_k", 2 * 3 * 125 * 4), ("powersgd", 2 * 3 * 4 * (2 * 50 + 1900)),
+     ("powersgd bf16", 2 * 3 * 2 * (2 * 50 + 1900))],
 )  # fmt: skip
 def test_bytes_that_four_ranks_send(name: str, expected: int) -> None:
     assert build(name, 2500).wire_bytes(2500, 4, 4) == expected
@@ -113,7 +114,7 @@ def test_a_payload_hides_nothing_that_is_not_finite(name: str, bad: float) -> No
         assert not np.isfinite(decoded(build(name, 2500), values)).all()
 
 
-@given(st.sampled_from([name for name in NAMES if name != "powersgd"]), st.integers(0, 600), st.integers(0, 2**31))
+@given(st.sampled_from([name for name in NAMES if "powersgd" not in name]), st.integers(0, 600), st.integers(0, 2**31))
 def test_no_more_is_owed_than_there_was(name: str, length: int, seed: int) -> None:
     """A compressor is a contraction of the Euclidean norm, on which the proofs of convergence rest."""
     owed = gradients(length, seed=seed) * np.float32(10.0) ** gradients(length, seed=seed + 1)

@@ -4,15 +4,18 @@ import numpy as np
 import pytest
 from compress_world import averages, decoded, gradients
 
+from hpctrain.compress.compressor import Compressor
+from hpctrain.compress.half import Bf16
 from hpctrain.compress.power_sgd import BucketMatrix, PowerSgd, matrices_in
+from hpctrain.compress.uncompressed import Uncompressed
 
 SHAPES = [(0, (30,)), (30, (20, 30)), (630, (4, 3)), (642, (16, 3, 3, 3)), (1074, (16,)), (1090, (50, 1))]
 LENGTH = 1140
 FOUND = [BucketMatrix(30, 20, 30), BucketMatrix(642, 16, 27)]
 
 
-def make(rank: int = 2, dtype: str = "float64") -> PowerSgd:
-    return PowerSgd(matrices_in(SHAPES, rank), rank, np.dtype(dtype), seed=1, bucket=2)
+def make(rank: int = 2, dtype: str = "float64", wire: type[Compressor] = Uncompressed) -> PowerSgd:
+    return PowerSgd(matrices_in(SHAPES, rank), rank, np.dtype(dtype), seed=1, bucket=2, wire=wire())
 
 
 def rest() -> np.ndarray:
@@ -50,6 +53,14 @@ def test_a_step_is_that_of_the_paper() -> None:
         np.testing.assert_allclose(FOUND[0].of(residual), matrix - p @ p.T @ matrix, atol=1e-12)
 
 
+def test_in_16_bits_the_mean_differs_only_by_rounding_and_half_the_bytes_travel() -> None:
+    step = gradients(3, LENGTH)
+    full, _, full_bytes = averages(lambda: make(dtype="float32"), [step])
+    half, _, half_bytes = averages(lambda: make(dtype="float32", wire=Bf16), [step])
+    assert 1e-4 < np.linalg.norm(half - full) / np.linalg.norm(full) < 2**-7
+    assert 2 * half_bytes == full_bytes
+
+
 def test_what_is_no_matrix_is_exact() -> None:
     step = gradients(3, LENGTH, dtype="float64")
     means, residuals, _ = averages(make, [step])
@@ -79,7 +90,7 @@ def test_warm_starts_come_closer_to_the_best_approximation() -> None:
     left, _, right = np.linalg.svd(gradients(20, 30, dtype="float64"), full_matrices=False)
     matrix = (left * 0.6 ** np.arange(20)) @ right
     best = np.sqrt(sum(0.6 ** (2 * place) for place in range(2, 20)))
-    compressor = PowerSgd([BucketMatrix(0, 20, 30)], 2, np.dtype("float64"), 0, 0)
+    compressor = PowerSgd([BucketMatrix(0, 20, 30)], 2, np.dtype("float64"), 0, 0, Uncompressed())
     errors = [np.linalg.norm(decoded(compressor, matrix.reshape(-1)) - matrix.reshape(-1)) for _ in range(12)]
     assert errors[0] > 1.1 * best
     assert (np.diff(errors) < 1e-12).all()
@@ -110,7 +121,8 @@ def test_a_gradient_that_is_not_finite_does_not_spoil_the_next_start() -> None:
 
 
 def test_the_start_is_keyed_and_of_the_dtype_of_the_bucket() -> None:
-    starts = [PowerSgd(FOUND, 2, np.dtype("float32"), *key).state()["right"] for key in ((0, 0), (0, 1), (1, 0))]
+    keys = (0, 0), (0, 1), (1, 0)
+    starts = [PowerSgd(FOUND, 2, np.dtype("float32"), *key, Uncompressed()).state()["right"] for key in keys]
     assert {start.shape for start in starts} == {(57, 2)}
     assert {start.dtype for start in starts} == {np.dtype("float32")}
     assert len({start.tobytes() for start in starts}) == 3
