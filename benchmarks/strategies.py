@@ -7,7 +7,7 @@ on one node of which one has a third of the others' processor.
 
 - **The same for all**: model, initial weights, batches, optimizer, clipping, threads, loop, and the samples that are
   evaluated. Only the learning rate is each contender's own: that of the job times the best of some factors, which were
-  tried for all on one seed that is not used here (--rates 0.125,0.25,0.5,1,2, before all else). Exact ones share one.
+  tried for all on seeds that are not used here (--rates 0.125,0.25,0.5,1,2, before all else). Exact ones share one.
 - **Seconds** are those of training until the model is there on every rank: where ranks have weights of their own, with
   the average of these. Start-up and evaluations are left out. The moment at which the target is reached lies on the
   straight line between two evaluations.
@@ -47,7 +47,7 @@ WORKLOADS: Mapping[str, Workload] = {
     "gpt": Workload(
         "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=16"], steps=56, every=7, held_out=96, target=2.7
     ),
-    # Less to compute for the same messages, as if ranks had more cores: alone they are about 6.6 times as fast as DDP.
+    # Less to compute for the same messages, as if ranks had more cores: alone they are 6 to 8 times as fast as DDP.
     "gpt batch 8": Workload(
         "jobs/stdlib_gpt.toml", [*GPT, "training.batch_size=8"], steps=84, every=7, held_out=96, target=2.7
     ),
@@ -76,7 +76,7 @@ CASES: Mapping[str, tuple[str, str, Sequence[str]]] = {
     OTHERS: ("gpt", "100mbit", tuple(name for name in CONTENDERS if name not in MORE)),
 }
 OF_RATES = "-rates"  # the end of the names of results that compare learning rates
-RATES_SEED = 1000  # on which learning rates are chosen, and nothing else
+RATES_SEED = 1000  # the first of those on which learning rates are chosen, and nothing else
 SAME_RATE = "all_reduce"  # whose rate all exact ones have: they do the same arithmetic
 
 
@@ -145,7 +145,8 @@ def _plan_of_rates(asked: argparse.Namespace) -> Iterator[list[Run]]:
         competing = {name: its for name, its in CONTENDERS.items() if its.waits == waits and name != ALONE}
         names = [name for name, its in competing.items() if name == SAME_RATE or not its.is_exact]
         if wanted := [name for name in names if name in named and name in asked.contenders]:
-            yield [Run(workload, place, name, RATES_SEED, rate) for rate in asked.rates for name in wanted]
+            for seed in range(RATES_SEED, RATES_SEED + asked.repeats):
+                yield [Run(workload, place, name, seed, rate) for rate in asked.rates for name in wanted]
 
 
 def _rates(results: Path) -> Mapping[tuple[str, str], float]:

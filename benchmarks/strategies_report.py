@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import exp, log, sqrt
+from math import exp, isfinite, log, sqrt
 from pathlib import Path
 from statistics import mean, median, stdev
 
 from harness.page import Table, digits, markdown
 from strategies_contenders import ALONE, CONTENDERS
 from strategies_launch import SLOW_RANK, Workload
-from strategies_runs import Run
+from strategies_runs import Run, by_factor, outcome
 
 DDP = "DDP"
 # Student's t for 95% by degrees of freedom, from 1.
@@ -171,15 +171,21 @@ def sections(found: Sequence[Cell]) -> str:
 
 
 def rates_table(runs: Sequence[Run], workloads: Mapping[str, Workload]) -> Table:
-    """Samples to the target, and the loss at the end, for each factor of the learning rate."""
+    """Samples to the target, and the loss at the end, for each factor of the learning rate: means over seeds."""
+
+    def told(its: Sequence[Run]) -> str:
+        if failed := next((run.failed for run in its if run.failed), ""):
+            return failed
+        samples, loss = outcome(its, workloads[its[0].workload].target)
+        seeds = f" ({len(its)} seeds)" if len(its) > 1 else ""
+        return f"{digits(samples) if isfinite(samples) else 'not reached'}; {digits(loss)}{seeds}"
+
     factors = sorted({run.factor for run in runs})
-    rows: dict[tuple[str, str], dict[float, str]] = {}
-    for run in runs:
-        samples = run.until(workloads[run.workload].target, run.samples)
-        told = run.failed or f"{digits(samples) if samples else 'not reached'}; {digits(run.loss[-1])}"
-        rows.setdefault((run.workload, run.contender), {})[run.factor] = told
-    header = ["workload", "strategy", *(f"rate x {factor:g}" for factor in factors)]
-    return [header, *([*row, *(told.get(factor, "") for factor in factors)] for row, told in rows.items())]
+    rows = [
+        [*row, *(told(its[factor]) if factor in its else "" for factor in factors)]
+        for row, its in by_factor(runs).items()
+    ]
+    return [["workload", "strategy", *(f"rate x {factor:g}" for factor in factors)], *rows]
 
 
 def fill_in(page: Path, table: Table) -> None:

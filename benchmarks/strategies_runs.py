@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
+from statistics import fmean
 
 
 @dataclass(frozen=True)
@@ -58,18 +59,28 @@ class Run:
         return None
 
 
+def by_factor(runs: Sequence[Run]) -> dict[tuple[str, str], dict[float, list[Run]]]:
+    """For each workload and contender its runs, by the factor of the learning rate."""
+    found: dict[tuple[str, str], dict[float, list[Run]]] = {}
+    for run in runs:
+        found.setdefault((run.workload, run.contender), {}).setdefault(run.factor, []).append(run)
+    return found
+
+
+def outcome(runs: Sequence[Run], target: float) -> tuple[float, float]:
+    """Means over runs: samples to the target, infinite unless all came there; loss at the end."""
+    return fmean(run.until(target, run.samples) or inf for run in runs), fmean(run.loss[-1] for run in runs)
+
+
 def best_factors(runs: Sequence[Run], targets: Mapping[str, float]) -> Mapping[tuple[str, str], float]:
     """For each workload and contender the factor of the learning rate that came to the target with the fewest samples.
 
-    Where none did, the one with the lowest loss at the end.
+    Where none did with every seed, the one with the lowest loss at the end.
     """
-    best: dict[tuple[str, str], tuple[tuple[float, float], float]] = {}
-    for run in runs:
-        if not run.failed:
-            rank = (run.until(targets[run.workload], run.samples) or inf, run.loss[-1])
-            key = run.workload, run.contender
-            best[key] = min(best.get(key, (rank, run.factor)), (rank, run.factor))
-    return {key: factor for key, (_, factor) in best.items()}
+    return {
+        (workload, contender): min((outcome(its, targets[workload]), factor) for factor, its in factors.items())[1]
+        for (workload, contender), factors in by_factor([run for run in runs if not run.failed]).items()
+    }
 
 
 def read_runs(raw: Path) -> list[Run]:

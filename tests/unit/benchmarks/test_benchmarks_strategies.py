@@ -71,3 +71,13 @@ def test_the_learning_rate_is_that_which_needs_the_fewest_samples():
         replace(run("gossip", 0, 1.0, its), factor=factor) for its, factor in (([3, 2.5], 0.5), ([3, 2.6], 2.0))
     )
     assert best_factors([slow, fast, short, shorter], {"gpt": 1.5}) == {("gpt", "DDP"): 2.0, ("gpt", "gossip"): 0.5}
+
+
+def test_the_best_factor_is_that_of_all_seeds_and_not_of_the_luckiest():
+    losses = {0.5: ([3, 1, 1], [3, 3, 1]), 1.0: ([3, 1.2, 1], [3, 1.2, 1]), 2.0: ([1, 1, 1], [3, 3, 3])}
+    runs = [
+        replace(run("DDP", seed, 1.0, its), factor=factor)
+        for factor, seeds in losses.items()
+        for seed, its in enumerate(seeds)
+    ]
+    assert best_factors(runs, {"gpt": 1.5}) == {("gpt", "DDP"): 1.0}
