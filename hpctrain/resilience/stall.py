@@ -38,6 +38,7 @@ BEATS = 8
 _LOOK_SECONDS = 1.0  # time between two looks at the newest call of this rank, and for urgent messages of others
 _URGENT_LOOKS = 3  # number of looks at the same call after which the others are told
 _DEADLOCK_SECONDS = 5.0  # time in a call that can never end until this is reported: the other ranks send their status
+_ABORT_SECONDS = 1.0  # time in which a launcher ends the other ranks after one has aborted
 
 _SILENT = 3.5  # a rank without a message for this number of beats is silent
 
@@ -226,6 +227,8 @@ class StallWatch:
         if stalled and not calls & self._reported:
             self._reported = calls
             longest, why = deadlock or (stalled[0], "")
+            if 0 in self._gone and not (0 in self._statuses and self._statuses[0].ended):
+                time.sleep(_ABORT_SECONDS)  # it may have reported this and aborted: then this rank is ended meanwhile
             self._report(report(view, longest))
             words = headline(view, longest)
             self._then(DeadlockError(f"{words}. {why}") if why else CommunicationError(words))

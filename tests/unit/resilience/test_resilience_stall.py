@@ -169,6 +169,25 @@ def test_where_the_first_rank_is_silent_the_last_reports(on_ranks: Callable[...,
     assert "and rank 0 is not in it" in told
 
 
+def test_after_the_first_rank_has_aborted_the_last_waits_to_be_ended_before_it_reports(
+    on_ranks: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slept: list[float] = []
+    monkeypatch.setattr(stall.time, "sleep", slept.append)
+
+    def test(rank: Rank) -> None:
+        rank.beat()
+        if rank.comm.rank == 1:
+            rank.enter(1)
+            rank.watch._gone.add(0)  # as after a failed message
+            rank.watch.beat(rank.now)
+            rank.watch._gone.clear()
+            assert len(rank.stalls) == 1
+
+    on_ranks(2, test)
+    assert slept == [stall._ABORT_SECONDS]
+
+
 def test_who_was_stopped_itself_does_not_judge_the_others(on_ranks: Callable[..., str]) -> None:
     def test(rank: Rank) -> None:
         rank.enter(1)
