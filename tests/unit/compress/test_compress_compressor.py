@@ -121,3 +121,14 @@ def test_no_more_is_owed_than_there_was(name: str, length: int, seed: int) -> No
     before = np.linalg.norm(owed)
     build(name, length).take(owed)
     assert np.linalg.norm(owed) <= before * (1 + 1e-6)
+
+
+@pytest.mark.parametrize("name", ["fp16", "bf16"])
+def test_a_long_array_in_16_bits_is_the_rounded_mean_of_rounded_numbers(name: str) -> None:
+    """Each rank's block is converted in several pieces."""
+    step = gradients(2, 300_001)
+    compressor = build(name, step.shape[1])
+    means, residuals, _ = averages(lambda: compressor, [step])
+    expected = decoded(compressor, (decoded(compressor, step[0]) + decoded(compressor, step[1])) / 2)
+    np.testing.assert_array_equal(means[0], [expected, expected])
+    np.testing.assert_allclose(expected + residuals.mean(axis=0), step.mean(axis=0), rtol=0, atol=1e-6)
