@@ -22,6 +22,7 @@ from hpctrain.collectives.combine import combine
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.operation import Op
 from hpctrain.layout.blocks import blocks
+from hpctrain.layout.partners import passing
 from hpctrain.layout.segments import SEGMENT_BYTES
 
 MOST_RANKS = 32
@@ -34,9 +35,9 @@ def suits(comm: Communicator, parts: Sequence[np.ndarray]) -> bool:
 
 def all_to_all_steps(comm: Communicator, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> Steps[None]:
     """The steps of `collectives.all_to_all.all_to_all`, with the same arrays. All ranks; others may use that one."""
-    distances = range(1, comm.size)
-    arrivals = [comm.irecv(incoming[behind], behind) for behind in ((comm.rank - its) % comm.size for its in distances)]
-    departures = [comm.isend(outgoing[ahead], ahead) for ahead in ((comm.rank + its) % comm.size for its in distances)]
+    others = passing(comm.rank, comm.size)[1:]  # from the rank behind this one to the rank ahead
+    arrivals = [comm.irecv(incoming[source], source) for source in others]
+    departures = [comm.isend(outgoing[dest], dest) for dest in reversed(others)]
     incoming[comm.rank][...] = outgoing[comm.rank]
     yield from arrivals
     yield from departures
