@@ -11,10 +11,14 @@ on one node of which one has a third of the others' processor.
 - **Seconds** are those of training until the model is there on every rank: where ranks have weights of their own, with
   the average of these. Start-up and evaluations are left out. The moment at which the target is reached lies on the
   straight line between two evaluations.
+- **Loss at the end and accuracy** are those after the same number of samples for all. A run that has not reached the
+  target by then goes on until it has, for at most as many samples again.
 - **Ratios** are taken between runs of one seed; behind them, with two seeds or more, is Student's 95% interval of their
   geometric mean. A contender is called faster or slower only where this interval says so.
 
-The first seed of all comes before the second of any; some strategies have one alone. With --add a benchmark that was
+Parameter servers are one on each node; hogwild needs shared memory, and runs on one node only.
+
+The first seed of all comes before the second of any; some settings have one alone. With --add a benchmark that was
 stopped goes on where it was. In the picture a line is the median of a contender's seeds, and thin lines are the seeds.
 """
 
@@ -25,8 +29,10 @@ import json
 import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import product
+from math import inf
 from pathlib import Path
 from types import FrameType
 
@@ -40,7 +46,7 @@ from strategies_contenders import ALONE, CONTENDERS
 from strategies_launch import ONE_NODE, SLOW_RANK, Workload, train
 from strategies_plot import draw
 from strategies_report import cells, fill_in, rates_table, sections
-from strategies_runs import Run, best_factors, read_runs
+from strategies_runs import Entry, Run, best_factors, read_runs
 
 GPT = ["model.layers=2", "model.width=192", "optimizer.lr=0.0015", "schedule.name=constant", "schedule.warmup_steps=10"]
 WORKLOADS: Mapping[str, Workload] = {
@@ -60,20 +66,22 @@ WORKLOADS: Mapping[str, Workload] = {
         target=0.2,
     ),
 }
-FEW = ("DDP", "DDP PowerSGD", "all_reduce", "local_sgd", "local_sgd streaming", "powersgd")
-MORE = (*FEW, "powersgd rank 4", "diloco", "top_k", "bf16", "gossip", ALONE)
-OTHERS = "gpt-100mbit-others"  # with one seed, when all else is done
+FEW = ("DDP", "DDP PowerSGD", "all_reduce", "local_sgd", "powersgd")
+# With these, every value of parallel.strategy and parallel.consistency that works between hosts.
+EVERY = (*FEW, "central", "parameter_server", "asynchronous", "bounded", "diloco", "gossip")
+ON_NODE = (*EVERY, "hogwild")  # which needs shared memory
+OTHERS = "gpt-100mbit-others"  # further settings of these strategies: with one seed, when all else is done
 # In the order of their worth, where time is short: workload, place, contenders.
 CASES: Mapping[str, tuple[str, str, Sequence[str]]] = {
-    "gpt-100mbit": ("gpt", "100mbit", MORE),
-    "gpt8-100mbit": ("gpt batch 8", "100mbit", (*FEW, "powersgd bf16", ALONE)),
+    "gpt8-100mbit": ("gpt batch 8", "100mbit", (*FEW, "local_sgd streaming", "powersgd bf16", ALONE)),
+    "gpt-100mbit": ("gpt", "100mbit", EVERY),
     "gpt-slow": ("gpt", SLOW_RANK, ("DDP", "all_reduce", "asynchronous", "hogwild", "bounded")),
-    "cnn-100mbit": ("cnn", "100mbit", FEW),
-    "gpt-1gbit": ("gpt", "1gbit", FEW),
-    "gpt-node": ("gpt", ONE_NODE, FEW),
-    "cnn-1gbit": ("cnn", "1gbit", FEW),
-    "cnn-node": ("cnn", ONE_NODE, FEW),
-    OTHERS: ("gpt", "100mbit", tuple(name for name in CONTENDERS if name not in MORE)),
+    "cnn-100mbit": ("cnn", "100mbit", EVERY),
+    "gpt-1gbit": ("gpt", "1gbit", EVERY),
+    "gpt-node": ("gpt", ONE_NODE, ON_NODE),
+    "cnn-1gbit": ("cnn", "1gbit", EVERY),
+    "cnn-node": ("cnn", ONE_NODE, ON_NODE),
+    OTHERS: ("gpt", "100mbit", tuple(name for name in CONTENDERS if name not in ON_NODE)),
 }
 OF_RATES = "-rates"  # the end of the names of results that compare learning rates
 RATES_SEED = 1000  # the first of those on which learning rates are chosen, and nothing else
@@ -94,7 +102,9 @@ def main() -> None:
     until = time.time() + 60 * asked.minutes
     try:
         for wanted in _plan_of_rates(asked) if asked.rates else _plan(asked):
-            train(WORKLOADS[wanted[0].workload], wanted, raw, until)
+            workload = WORKLOADS[wanted[0].workload]
+            # A learning rate that misses the target has lost, and needs no further steps.
+            train(replace(workload, target=inf) if asked.rates else workload, wanted, raw, until)
     finally:
         _publish(raw, asked)
 
@@ -128,28 +138,36 @@ def _plan(asked: argparse.Namespace) -> Iterator[list[Run]]:
     last = [(0, OTHERS)] if OTHERS in asked.cases else []
     for seed, case in (*in_turns([case for case in asked.cases if case != OTHERS], asked.repeats), *last):
         workload, place, names = CASES[case]
-        rates_of = {
-            name: SAME_RATE if CONTENDERS[name].is_exact else name for name in names if name in asked.contenders
-        }
-        if rates_of:
-            yield [Run(workload, place, name, seed, best.get((workload, its), 1.0)) for name, its in rates_of.items()]
+        if wanted := [name for name in names if name in asked.contenders]:
+            yield [Run(workload, place, name, seed, best.get(_tuned_as(workload, place, name), 1.0)) for name in wanted]
 
 
 def _plan_of_rates(asked: argparse.Namespace) -> Iterator[list[Run]]:
-    """The same to compare learning rates, which needs no network.
-
-    Ranks that do not wait for each other learn less from outdated weights, so theirs are compared where one is slow.
-    """
-    for workload, (place, waits) in product(WORKLOADS, ((ONE_NODE, True), (SLOW_RANK, False))):
-        named = {name for case in asked.cases if CASES[case][0] == workload for name in CASES[case][2]}
-        competing = {name: its for name, its in CONTENDERS.items() if its.waits == waits and name != ALONE}
-        names = [name for name, its in competing.items() if name == SAME_RATE or not its.is_exact]
-        if wanted := [name for name in names if name in named and name in asked.contenders]:
+    """The same to compare learning rates."""
+    tuned = dict.fromkeys(
+        _tuned_as(workload, place, name)
+        for workload, place, names in map(CASES.__getitem__, asked.cases)
+        for name in names
+        if name in asked.contenders and name != ALONE
+    )
+    for workload, place in product(WORKLOADS, (ONE_NODE, SLOW_RANK)):
+        if wanted := [name for *where, name in tuned if where == [workload, place]]:
             for seed in range(RATES_SEED, RATES_SEED + asked.repeats):
                 yield [Run(workload, place, name, seed, rate) for rate in asked.rates for name in wanted]
 
 
-def _rates(results: Path) -> Mapping[tuple[str, str], float]:
+def _tuned_as(workload: str, place: str, name: str) -> Entry:
+    """Where, and for whom, the learning rate of a contender is chosen. This needs no network.
+
+    Ranks that do not wait for each other learn from weights that are the more outdated the more ranks there are, and
+    the more these differ: so their rate is chosen once for the equal ranks, and once for those with a slow one.
+    """
+    if CONTENDERS[name].is_exact:
+        return workload, ONE_NODE, SAME_RATE
+    return workload, SLOW_RANK if place == SLOW_RANK else ONE_NODE, name
+
+
+def _rates(results: Path) -> Mapping[Entry, float]:
     """What all comparisons of learning rates say; nothing where there is none."""
     runs = [run for raw in results.glob(f"*-strategies{OF_RATES}.jsonl") for run in read_runs(raw)]
     return best_factors(runs, {name: its.target for name, its in WORKLOADS.items()})

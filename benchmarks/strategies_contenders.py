@@ -85,6 +85,18 @@ def hpctrain(strategy: str, **settings: Any) -> Callable[..., AbstractContextMan
     return share
 
 
+def servers(consistency: str) -> Callable[..., AbstractContextManager[Sharing]]:
+    """parameter_server with a server on each node: a single one would get all gradients through one link."""
+
+    def share(*arguments: Any) -> AbstractContextManager[Sharing]:
+        import hpctrain as library
+
+        nodes = library.init().num_nodes
+        return hpctrain("parameter_server", consistency=consistency, num_servers=nodes)(*arguments)
+
+    return share
+
+
 ALONE = "alone"  # nobody sends anything: how fast training could be, not how good
 CONTENDERS: Mapping[str, Contender] = {
     "DDP": Contender(ddp(), is_exact=True),
@@ -102,13 +114,13 @@ CONTENDERS: Mapping[str, Contender] = {
     "top_k": Contender(hpctrain("all_reduce", compression="top_k", compression_ratio=0.01)),
     "bf16": Contender(hpctrain("all_reduce", compression="bf16")),
     "gossip": Contender(hpctrain("gossip", topology="one_peer_exponential")),
-    "asynchronous": Contender(hpctrain("parameter_server", consistency="asynchronous"), waits=False),
-    "bounded": Contender(hpctrain("parameter_server", consistency="bounded"), waits=False),
+    "asynchronous": Contender(servers("asynchronous"), waits=False),
+    "bounded": Contender(servers("bounded"), waits=False),
     "hogwild": Contender(hpctrain("hogwild"), waits=False),
     "shard=optimizer": Contender(hpctrain("all_reduce", shard="optimizer"), is_exact=True),
     "shard=gradients": Contender(hpctrain("all_reduce", shard="gradients"), is_exact=True),
     "shard=parameters": Contender(hpctrain("all_reduce", shard="parameters"), is_exact=True),
     "central": Contender(hpctrain("central"), is_exact=True),
-    "parameter_server": Contender(hpctrain("parameter_server", num_servers=4), is_exact=True),
+    "parameter_server": Contender(servers("synchronous"), is_exact=True),
     ALONE: Contender(hpctrain("local_sgd", sync_every=2**40)),
 }

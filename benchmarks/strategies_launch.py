@@ -69,7 +69,7 @@ def _launch(workload: Workload, runs: Sequence[Run], raw: Path, until: float) ->
     command = [str(Path(__file__).with_name("strategies_rank.py")), "--job", str(Path(workload.job).resolve())]
     command += ["--runs", json.dumps([asdict(run) for run in runs]), "--out", str(raw.resolve())]
     command += ["--steps", str(workload.steps), "--every", str(workload.every), "--until", str(until)]
-    command += ["--held-out", str(workload.held_out)]
+    command += ["--held-out", str(workload.held_out), "--target", str(workload.target)]
     with ExitStack() as stack:
         if place in RATES:
             cluster = stack.enter_context(hosts(place))

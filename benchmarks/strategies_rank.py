@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from harness.hosts import INTERFACE
-from strategies_contenders import CONTENDERS, Contender, Sharing
+from strategies_contenders import ALONE, CONTENDERS, Contender, Sharing
 from strategies_runs import Run
 
 import hpctrain
@@ -37,6 +37,8 @@ from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.engines.torch_engine import TorchEngine
 
+LONGEST = 2  # times the samples of all others, for a run that has not come to the target
+
 
 def main() -> None:
     """Train each run, and append what came of it to the file, on rank 0."""
@@ -44,6 +46,7 @@ def main() -> None:
     parser.add_argument("--job", required=True)
     parser.add_argument("--runs", type=json.loads, required=True, help="list of `Run`s, as dictionaries")
     parser.add_argument("--steps", type=int, required=True, help="global batches of samples to train")
+    parser.add_argument("--target", type=float, required=True, help="loss for which a run goes on after these steps")
     parser.add_argument("--every", type=int, required=True, help="steps in a round")
     parser.add_argument("--seconds", type=float, default=0.0, help="of a round without waiting; 0: so many steps too")
     parser.add_argument("--held-out", type=int, required=True, help="samples to evaluate")
@@ -87,8 +90,10 @@ def train(group: Group, run: Run, job: Job, data: OpenedData, asked: argparse.Na
         closing(_batches(job, data, group)) as batches,
     ):
         engine = TorchEngine(model, optimizer, loss="cross_entropy", seed=job.run.seed, chunks={0: sharing.model})
-        steps = 0
-        while samples < asked.steps * job.training.batch_size:
+        steps, extra, planned = 0, 0, asked.steps * job.training.batch_size
+        longest = planned if run.contender == ALONE else LONGEST * planned
+        while samples < planned or (samples < longest and min(curve["loss"]) > asked.target):
+            extra += int(samples >= planned)
             _enter(asked.control_groups and f"{asked.control_groups}-{group.rank}")
             group.comm.idle_barrier()
             bytes_before, start = _bytes_sent(group), time.perf_counter()
@@ -114,7 +119,7 @@ def train(group: Group, run: Run, job: Job, data: OpenedData, asked: argparse.Na
             curve["accuracy"].append(sums[1])
             if not np.isfinite(sums[0]):
                 break
-    return replace(run, **curve, train_seconds=passed)
+    return replace(run, **curve, train_seconds=passed, extra=extra)
 
 
 def _enter(control_group: str | Path) -> None:

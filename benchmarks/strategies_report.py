@@ -125,8 +125,8 @@ class Cell:
             to_loss[1],
             middle(lambda run: run.samples[-1] / run.train_seconds),
             middle(lambda run: run.sent[-1] / run.samples[-1] / 1024),
-            middle(lambda run: run.loss[-1]),
-            middle(lambda run: run.accuracy[-1]),
+            middle(lambda run: run.final(run.loss)),
+            middle(lambda run: run.final(run.accuracy)),
         ]
 
     def conclusions(self) -> Iterator[str]:
@@ -185,7 +185,7 @@ def rates_table(runs: Sequence[Run], workloads: Mapping[str, Workload]) -> Table
         [*row, *(told(its[factor]) if factor in its else "" for factor in factors)]
         for row, its in by_factor(runs).items()
     ]
-    return [["workload", "strategy", *(f"rate x {factor:g}" for factor in factors)], *rows]
+    return [["workload", "place", "strategy", *(f"rate x {factor:g}" for factor in factors)], *rows]
 
 
 def fill_in(page: Path, table: Table) -> None:

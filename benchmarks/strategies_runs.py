@@ -9,6 +9,8 @@ from math import inf
 from pathlib import Path
 from statistics import fmean
 
+Entry = tuple[str, str, str]  # workload, place, contender
+
 
 @dataclass(frozen=True)
 class Run:
@@ -23,6 +25,7 @@ class Run:
         sent: bytes that all hosts had sent over their links by then.
         loss, accuracy: of the evaluations.
         train_seconds: of all training.
+        extra: evaluations after the samples that all contenders train, because the target was not reached by then.
         failed: why there is nothing of the above.
     """
 
@@ -37,12 +40,17 @@ class Run:
     loss: Sequence[float] = ()
     accuracy: Sequence[float] = ()
     train_seconds: float = 0.0
+    extra: int = 0
     failed: str = ""
 
     @property
     def key(self) -> tuple[object, ...]:
         """What it shares with no other run."""
         return self.workload, self.place, self.contender, self.seed, self.factor
+
+    def final(self, values: Sequence[float]) -> float:
+        """Where `values`, e.g. `accuracy`, were after the samples that all contenders train."""
+        return values[-1 - self.extra]
 
     def until(self, target: float, values: Sequence[float]) -> float | None:
         """Where `values`, e.g. `seconds`, were when the loss came down to `target`: None where it did not.
@@ -59,27 +67,27 @@ class Run:
         return None
 
 
-def by_factor(runs: Sequence[Run]) -> dict[tuple[str, str], dict[float, list[Run]]]:
-    """For each workload and contender its runs, by the factor of the learning rate."""
-    found: dict[tuple[str, str], dict[float, list[Run]]] = {}
+def by_factor(runs: Sequence[Run]) -> dict[Entry, dict[float, list[Run]]]:
+    """For each workload, place and contender its runs, by the factor of the learning rate."""
+    found: dict[Entry, dict[float, list[Run]]] = {}
     for run in runs:
-        found.setdefault((run.workload, run.contender), {}).setdefault(run.factor, []).append(run)
+        found.setdefault((run.workload, run.place, run.contender), {}).setdefault(run.factor, []).append(run)
     return found
 
 
 def outcome(runs: Sequence[Run], target: float) -> tuple[float, float]:
     """Means over runs: samples to the target, infinite unless all came there; loss at the end."""
-    return fmean(run.until(target, run.samples) or inf for run in runs), fmean(run.loss[-1] for run in runs)
+    return fmean(run.until(target, run.samples) or inf for run in runs), fmean(run.final(run.loss) for run in runs)
 
 
-def best_factors(runs: Sequence[Run], targets: Mapping[str, float]) -> Mapping[tuple[str, str], float]:
-    """For each workload and contender the factor of the learning rate that came to the target with the fewest samples.
+def best_factors(runs: Sequence[Run], targets: Mapping[str, float]) -> Mapping[Entry, float]:
+    """For each entry the factor of the learning rate that came to the target with the fewest samples.
 
     Where none did with every seed, the one with the lowest loss at the end.
     """
     return {
-        (workload, contender): min((outcome(its, targets[workload]), factor) for factor, its in factors.items())[1]
-        for (workload, contender), factors in by_factor([run for run in runs if not run.failed]).items()
+        entry: min((outcome(its, targets[entry[0]]), factor) for factor, its in factors.items())[1]
+        for entry, factors in by_factor([run for run in runs if not run.failed]).items()
     }
 
 

@@ -1,10 +1,15 @@
 """What strategies.py makes of its runs: times to a loss, ratios with their intervals, and no more than these say."""
 
 from dataclasses import replace
+from typing import get_args
 
 import pytest
+from strategies import CASES, OTHERS
+from strategies_launch import ONE_NODE
 from strategies_report import BEGIN, END, Cell, Ratio, fill_in
 from strategies_runs import Run, best_factors
+
+from hpctrain.job.settings import Parallel
 
 LOSSES = [3.0, 2.0, 1.0]
 
@@ -70,7 +75,8 @@ def test_the_learning_rate_is_that_which_needs_the_fewest_samples():
     short, shorter = (
         replace(run("gossip", 0, 1.0, its), factor=factor) for its, factor in (([3, 2.5], 0.5), ([3, 2.6], 2.0))
     )
-    assert best_factors([slow, fast, short, shorter], {"gpt": 1.5}) == {("gpt", "DDP"): 2.0, ("gpt", "gossip"): 0.5}
+    best = best_factors([slow, fast, short, shorter], {"gpt": 1.5})
+    assert best == {("gpt", "1gbit", "DDP"): 2.0, ("gpt", "1gbit", "gossip"): 0.5}
 
 
 def test_the_best_factor_is_that_of_all_seeds_and_not_of_the_luckiest():
@@ -80,4 +86,20 @@ def test_the_best_factor_is_that_of_all_seeds_and_not_of_the_luckiest():
         for factor, seeds in losses.items()
         for seed, its in enumerate(seeds)
     ]
-    assert best_factors(runs, {"gpt": 1.5}) == {("gpt", "DDP"): 1.0}
+    assert best_factors(runs, {"gpt": 1.5}) == {("gpt", "1gbit", "DDP"): 1.0}
+
+
+def test_a_run_that_went_on_has_a_time_to_the_loss_and_the_loss_of_the_common_samples():
+    went_on = replace(run("gossip", 0, 1.0, [3.0, 2.5, 2.0, 1.0]), extra=1)
+    line = dict(zip(*Cell("gpt", "1gbit", 1.5, [went_on]).table(), strict=True))
+    assert (line["s to the loss"], line["loss at the end"], line["accuracy"]) == ("3.50", "2.00", "2.00")
+
+
+@pytest.mark.parametrize("place", [ONE_NODE, "1gbit", "100mbit"])
+@pytest.mark.parametrize("workload", ["gpt", "cnn"])
+def test_every_strategy_competes_on_both_jobs_and_all_networks(workload, place):
+    (names,) = (names for case, (*where, names) in CASES.items() if where == [workload, place] and case != OTHERS)
+    strategies = set(get_args(Parallel.model_fields["strategy"].annotation)) - {"auto"}
+    assert len(strategies) >= 7
+    assert strategies - set(names) == (set() if place == ONE_NODE else {"hogwild"})
+    assert {"DDP", "DDP PowerSGD", "asynchronous", "bounded"} <= set(names)
