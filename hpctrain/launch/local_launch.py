@@ -158,14 +158,15 @@ class _Ranks:
             process.send_signal(number)
 
     def _take_leave(self) -> None:
-        """Handle processes that have ended. The others are informed, because some may wait for them."""
+        """Handle processes that have ended: end the others if one aborts, else inform them, because some may wait."""
         ended = {rank: code for rank, process in self._running.items() if (code := process.poll()) is not None}
         for rank, code in ended.items():
             pid = self._running.pop(rank).pid
-            self._memory.set_ending(rank, code)
             aborts = self._memory.aborts(rank)
             if self.failure is None and (code or aborts):
                 is_explained = aborts or code in (InputError.exit_code, Preempted.exit_code)
                 self.failure = _Failure(rank, self._memory.size, pid, code, is_explained)
         if any(self._memory.aborts(rank) for rank in ended):
-            self.kill()
+            self.kill()  # first: a rank that learned of the ending would report it as a second error
+        for rank, code in ended.items():
+            self._memory.set_ending(rank, code)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -119,16 +120,22 @@ def runs(pid: int) -> bool:
         return False
 
 
-def test_a_rank_that_aborts_has_said_why(capfd: pytest.CaptureFixture[str]) -> None:
-    """The others are not given time: it speaks for all."""
+@pytest.mark.parametrize(
+    ("others", "launcher_late_by"), [("time.sleep(1); print('me too', file=sys.stderr)", 0), ("comm.barrier()", 0.5)]
+)
+def test_a_rank_that_aborts_has_said_why(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, others: str, launcher_late_by: float
+) -> None:
+    """It speaks for all: the others get no time, and do not miss it, also where the launcher is slow to end them."""
+    killpg = os.killpg
+    monkeypatch.setattr(os, "killpg", lambda *which: (time.sleep(launcher_late_by), killpg(*which)))
     program = (
         "from hpctrain.comm.connect import connect; from hpctrain.launch.environment import local_process\n"
         "comm = connect(True, process=local_process())\n"
         "comm.barrier()\n"
         "if rank == 1: print('my reason', file=sys.stderr); comm.abort(7)\n"
-        "time.sleep(1); print('me too', file=sys.stderr)"
     )
-    assert run_local_ranks([sys.executable, "-c", RANK + program], 3) == 7
+    assert run_local_ranks([sys.executable, "-c", RANK + program + others], 3) == 7
     assert capfd.readouterr().err == "my reason\n"
 
 
