@@ -130,8 +130,6 @@ def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool
     before = weights(make_model())
     if name in BY_ALL_REDUCE:  # linear, so it does not matter who compresses
         expected, most = trained(nodes, 5, gradient_sync="replicated", **asked(name)), 1e-4
-    elif name == "powersgd bf16":
-        expected, most = trained(nodes, 5, **asked("powersgd")), NEARLY_LOSSLESS["bf16"]
     elif name in NEARLY_LOSSLESS:  # each rank counts equally, however many its node has
         expected, most = trained(nodes, 5), NEARLY_LOSSLESS[name]
     else:
@@ -147,19 +145,38 @@ def test_a_node_sends_as_much_as_a_single_rank(nodes: Group, name: str) -> None:
     assert sent_in_a_step(nodes, **asked(name)) - notes == by_formula(name, nodes.num_nodes)
 
 
+def owed(nodes: Group, model: torch.nn.Module) -> np.ndarray:
+    """The mean of the gradients that nodes have not sent yet, in the order of `weights`."""
+    state = distribution_of(model, "").plan.state()
+    sizes = [int(np.prod(shape)) for shape in reversed(SHAPES)]
+    lengths = (sum(sizes[:-1]), sizes[-1])
+    errors = [state.get(f"gradient_sync/{number}/residual", np.zeros(its, "f4")) for number, its in enumerate(lengths)]
+    mean = nodes.all_reduce(np.concatenate(errors)) / nodes.num_nodes
+    return np.concatenate(np.split(mean, np.cumsum(sizes[:-1]))[::-1])
+
+
 @pytest.mark.min_ranks(2)
-@pytest.mark.parametrize("name", ["top_k", "sign"])
+@pytest.mark.parametrize("name", ["top_k", "sign", "powersgd", "powersgd bf16"])
 def test_what_nodes_have_not_sent_is_in_their_errors(nodes: Group, name: str) -> None:
     """Of one step of SGD, whose change of the weights is the mean times the learning rate."""
     model, exact = trained(nodes, 1, lr=1.0, **asked(name)), trained(nodes, 1, lr=1.0)
-    state = distribution_of(model, "").plan.state()
-    lengths = (sum(int(np.prod(shape)) for shape in SHAPES[1:]), int(np.prod(SHAPES[0])))
-    errors = [state.get(f"gradient_sync/{number}/residual", np.zeros(its, "f4")) for number, its in enumerate(lengths)]
-    owed = nodes.all_reduce(np.concatenate(errors)) / nodes.num_nodes
-    in_buckets = zip(reversed([*model.parameters()]), reversed([*exact.parameters()]), strict=True)
-    missing = np.concatenate([(its - right).detach().numpy().reshape(-1) for its, right in in_buckets])
-    assert np.abs(owed).max() > 1e-2
-    np.testing.assert_allclose(owed, missing, atol=1e-6)
+    unsent = owed(nodes, model)
+    assert np.abs(unsent).max() > 1e-2
+    np.testing.assert_allclose(unsent, weights(model) - weights(exact), atol=1e-6)
+
+
+@pytest.mark.min_ranks(2)
+@pytest.mark.parametrize("read_gradients", [True, False])
+def test_powersgd_in_16_bits_is_nearly_that_in_32(nodes: Group, read_gradients: bool) -> None:
+    """Rounding turns the basis, and power iteration may turn it further: after five steps the weights differ by 0.4 to
+    2 % of their change, by the seed. But that only moves gradients to other steps, so what is still owed counts too.
+    """
+    before, names = weights(make_model()), ("powersgd bf16", "powersgd")
+    rounded, full = (weights(trained(nodes, 1, read_gradients=read_gradients, **asked(name))) for name in names)
+    assert 0 < np.linalg.norm(rounded - full) <= NEARLY_LOSSLESS["bf16"] * np.linalg.norm(full - before)
+    models = [trained(nodes, 5, lr=0.1, read_gradients=read_gradients, **asked(name)) for name in names]
+    rounded, full = (weights(model) - 0.1 * owed(nodes, model) for model in models)
+    assert np.linalg.norm(rounded - full) <= 1e-3 * np.linalg.norm(full - before)
 
 
 @pytest.fixture(scope="module")
