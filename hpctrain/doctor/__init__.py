@@ -1,0 +1,1 @@
+"""`python -m hpctrain.doctor`: checks whether jobs will work here."""
