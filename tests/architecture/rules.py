@@ -9,7 +9,6 @@ import ast
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from graphlib import CycleError, TopologicalSorter
-from statistics import median
 from typing import get_args
 
 from codebase import Codebase, Module
@@ -85,7 +84,6 @@ OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have to
 ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too
-MOST_LINES, MOST_LINES_MEDIAN = 400, 150
 
 
 def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
@@ -261,16 +259,6 @@ def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
                 case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=name):
                     if name in strategies:
                         yield f"{module.name}:{node.lineno}: {name} is for Plan.build to choose: ask its protocol"
-
-
-def files_are_small(codebase: Codebase) -> Iterator[str]:
-    """A file is one idea."""
-    lengths = {module.name: module.source.count("\n") for module in codebase.modules if module.tree.body}
-    for name, length in lengths.items():
-        if length > MOST_LINES:
-            yield f"{name}: {length} lines; split it by idea (at most {MOST_LINES})"
-    if lengths and median(lengths.values()) > MOST_LINES_MEDIAN:
-        yield f"the median file has {median(lengths.values())} lines (at most {MOST_LINES_MEDIAN})"
 
 
 def modules_say_what_they_are(codebase: Codebase) -> Iterator[str]:

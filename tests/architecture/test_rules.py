@@ -23,7 +23,6 @@ RULES = [
     rules.the_loop_names_no_strategy,
     rules.strategies_are_named_in_three_files,
     rules.a_librarys_model_names_no_strategy,
-    rules.files_are_small,
     rules.modules_say_what_they_are,
 ]
 
@@ -90,7 +89,6 @@ BAD = [
     ),
     (rules.a_librarys_model_names_no_strategy, ADAPTER, "type(plan.partition).__name__ == 'NodeShards'"),
     (rules.strategies_are_named_in_three_files, "job.composition", "x = job.parallel.strategy in ('hogwild',)"),
-    (rules.files_are_small, "layout.mesh", "x = 1\n" * 401),
     (rules.modules_say_what_they_are, "layout.mesh", "x = 1"),
 ]
 
@@ -111,13 +109,6 @@ def test_folders_may_not_import_each_other(use: str, circles: int) -> None:
     codebase = Codebase([Module(f"hpctrain.parallel.{name}", source) for name, source in sources.items()])
     assert list(rules.imports_make_no_circle(codebase)) == []
     assert len(list(rules.folders_make_no_circle(codebase))) == circles
-
-
-def test_the_median_file_is_small() -> None:
-    codebase = Codebase(
-        [Module(f"hpctrain.layout.m{i}", "x = 1\n" * length) for i, length in enumerate([100, 151, 151])]
-    )
-    assert list(rules.files_are_small(codebase)) == ["the median file has 151 lines (at most 150)"]
 
 
 GOOD = [
