@@ -93,7 +93,7 @@ class JobSource:
 
 def _packaged() -> tuple[str, str, str]:
     """The default job."""
-    file = resources.files("hpctrain.job") / "digits_cnn.toml"
+    file = resources.files("hpctrain.job") / "examples" / "digits_cnn.toml"
     return "the built-in job digits_cnn", "digits_cnn", file.read_text(encoding="utf-8")
 
 

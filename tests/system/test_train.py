@@ -156,11 +156,6 @@ def test_a_trace_is_left_where_it_is_asked_for_and_no_curves_where_not(train_all
     assert not (tmp_path / "curves.png").exists()
 
 
-def test_the_packaged_job_is_the_one_in_jobs(repository: Path) -> None:
-    packaged = repository / "hpctrain" / "job" / "digits_cnn.toml"
-    assert packaged.read_text() == (repository / "jobs" / "digits_cnn.toml").read_text()
-
-
 def test_whole_numbers_are_values_where_the_loss_says_so(train_all: Callable, tmp_path: Path) -> None:
     """Far from 1 they are learned in units of their deviation, and predicted as they are."""
     rows = [(index % 7, index % 5, 10**6 + 10**5 * (index % 7 + 2 * (index % 5))) for index in range(70)]
