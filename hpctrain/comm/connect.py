@@ -15,6 +15,7 @@ def connect(
     process: LocalProcess | None = None,
     name: str = "this process",
     stop_after: float = 0.0,
+    thread_level: str = "",
 ) -> Communicator:
     """The group of all ranks of the job: over MPI if a launcher started this process, else a single rank.
 
@@ -22,6 +23,7 @@ def connect(
     `check_library` is called with the name of the MPI library before MPI starts, and may raise: some libraries end the
     process if the launcher of another library started it. `name` identifies this process in the message that is shown
     while it waits for the others. If MPI_Init takes longer than `stop_after` seconds, the process ends; 0: never.
+    `thread_level` is requested from MPI; see `mpi.start`.
 
     All ranks. Raises EnvironmentProblem if a launcher started the process and MPI cannot be loaded, and if a process
     has inherited the variables of a local rank without being one.
@@ -44,5 +46,5 @@ def connect(
             "run.local_ranks=4"
         ) from error
     check_library(library())
-    start(name, stop_after)
+    start(name, stop_after, thread_level)
     return world()

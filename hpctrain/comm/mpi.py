@@ -28,6 +28,12 @@ T = TypeVar("T")
 
 _OPS = {Op.SUM: MPI.SUM, Op.MEAN: MPI.SUM, Op.MIN: MPI.MIN, Op.MAX: MPI.MAX, Op.PRODUCT: MPI.PROD}
 _BOOL_OPS = {Op.SUM: MPI.LOR, Op.MAX: MPI.LOR, Op.PRODUCT: MPI.LAND, Op.MIN: MPI.LAND}
+_THREAD_LEVELS = {
+    "single": MPI.THREAD_SINGLE,
+    "funneled": MPI.THREAD_FUNNELED,
+    "serialized": MPI.THREAD_SERIALIZED,
+    "multiple": MPI.THREAD_MULTIPLE,
+}
 _SECONDS_TO_START = 60
 _SECONDS_TO_FORWARD = 0.3  # that a daemon on another node takes to pass on what a rank has printed
 _HEAD_BYTES = 64  # at the beginning of each rank's part of a window, for the count of updates
@@ -55,10 +61,11 @@ def _meet(comm: MPI.Comm) -> None:
     _wait(comm.Ibarrier().Test)
 
 
-def start(name: str = "this process", stop_after: float = 0.0) -> None:
+def start(name: str = "this process", stop_after: float = 0.0, level: str = "") -> None:
     """Start MPI, unless it is started. If this takes long, print that this process, called `name`, is still waiting.
 
-    If MPI_Init takes longer than `stop_after` seconds, the process ends with exit code 1; 0: never.
+    If MPI_Init takes longer than `stop_after` seconds, the process ends with exit code 1; 0: never. `level` is the
+    thread level to request; by default that of mpi4py, which is "multiple" unless MPI4PY_RC_THREAD_LEVEL names another.
 
     MPI_Init holds the interpreter lock, so no Python thread could print. The thread of `faulthandler` is written in C,
     but it prints only the current position in the code: so the message is passed as the file name of this position.
@@ -66,11 +73,20 @@ def start(name: str = "this process", stop_after: float = 0.0) -> None:
     if not MPI.Is_initialized():
         seconds = stop_after or _SECONDS_TO_START
         message = f"{name} has waited for {seconds:g} s in MPI_Init: other ranks have not started, or do not answer"
+        requested = _THREAD_LEVELS.get(level or mpi4py.rc.thread_level, MPI.THREAD_MULTIPLE)
         faulthandler.dump_traceback_later(seconds, exit=stop_after > 0, file=2)
         try:
-            exec(compile("start(level)", message, "exec"), {"start": MPI.Init_thread, "level": MPI.THREAD_MULTIPLE})
+            exec(compile("start(level)", message, "exec"), {"start": MPI.Init_thread, "level": requested})
         finally:
             faulthandler.cancel_dump_traceback_later()
+
+
+def thread_level() -> str:
+    """The thread level that MPI provides, e.g. "multiple"; empty before its start and after its end."""
+    if not MPI.Is_initialized() or MPI.Is_finalized():
+        return ""
+    provided = MPI.Query_thread()
+    return next(name for name, level in _THREAD_LEVELS.items() if level == provided)
 
 
 def finish() -> None:
