@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 
@@ -15,6 +13,7 @@ from hpctrain.bench.operations import MeasuredOperation, Way, operation
 from hpctrain.bench.pattern import Pattern, num_wrong
 from hpctrain.bench.race import FEWEST_ROUNDS, Time, race
 from hpctrain.collectives.group import Group
+from hpctrain.comm.available_memory import free_memory
 from hpctrain.formatting import binary_size
 
 BUFFERS = 3
@@ -122,7 +121,7 @@ def _at(
 
 def _fitting(group: Group, sizes: Sequence[int], note: Callable[[str], None]) -> list[int]:
     """The sizes for which every node has enough memory."""
-    most = min(group.comm.gather_objects(available_bytes() / (BUFFERS * group.local_size)))
+    most = min(group.comm.gather_objects(free_memory() / (BUFFERS * group.local_size)))
     too_large = [size for size in sizes if size > most]
     if too_large:
         note(
@@ -135,26 +134,3 @@ def _fitting(group: Group, sizes: Sequence[int], note: Callable[[str], None]) ->
 def _agreed(group: Group, seconds: float) -> float:
     """The value of rank 0."""
     return group.comm.gather_objects(seconds)[0]
-
-
-def available_bytes(
-    meminfo: Path = Path("/proc/meminfo"),
-    root: Path = Path("/sys/fs/cgroup"),
-    membership: Path = Path("/proc/self/cgroup"),
-) -> float:
-    """Free memory of this node within the limits of the process's control groups (version 2); infinite if unknown."""
-    free = float("inf")
-    try:
-        found = re.search(r"^MemAvailable:\s+(\d+) kB", meminfo.read_text(), re.MULTILINE)
-        free = float(found[1]) * 1024 if found else free
-        own = re.search(r"^0::/(.*)$", membership.read_text(), re.MULTILINE)
-    except OSError:
-        return free
-    group = root / own[1] if own else root
-    for folder in [group, *group.parents]:
-        try:
-            limit, used = ((folder / name).read_text() for name in ("memory.max", "memory.current"))
-            free = min(free, int(limit) - int(used))
-        except (OSError, ValueError):  # no such file at the root; "max" where there is no limit
-            continue
-    return free

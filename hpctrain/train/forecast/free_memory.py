@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 from pathlib import Path
 
-from hpctrain.comm.shared_memory import free_memory
+from hpctrain.comm.available_memory import free_memory
 from hpctrain.job.settings import Job
 
 _COUNTED_SHARE = 0.8

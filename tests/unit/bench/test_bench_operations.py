@@ -115,7 +115,7 @@ def test_what_takes_too_long_is_left_out() -> None:
 
 
 def test_what_does_not_fit_into_memory_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpctrain.bench.measure.available_bytes", lambda: 6 * 4096.0)
+    monkeypatch.setattr("hpctrain.bench.measure.free_memory", lambda: 6 * 4096.0)
     rows, notes = rows_of([4096, 8192], Effort(3, 60.0), "broadcast")
     assert {row.num_bytes for row in rows} == {4096}
     assert notes == ["from 8 KiB: skipped, because 2 ranks would need 48 KiB of this node's memory"]

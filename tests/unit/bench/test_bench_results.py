@@ -10,7 +10,7 @@ import pytest
 from hpctrain.bench import plot, report
 from hpctrain.bench.arguments import BenchOptions, parse
 from hpctrain.bench.link_fit import LinkFit, fit, fit_level
-from hpctrain.bench.measure import ResultRow, available_bytes
+from hpctrain.bench.measure import ResultRow
 from hpctrain.bench.operations import MPIS_OWN
 from hpctrain.bench.race import Time
 from hpctrain.bench.results import Results, table_of, times_of
@@ -215,19 +215,3 @@ def test_times_by_size() -> None:
         4: {"ring": 1.0, "tree": 2.0},
         8: {"ring": 3.0},
     }
-
-
-# --- memory
-
-
-def test_the_tightest_limit_counts(tmp_path: Path) -> None:
-    meminfo, membership = tmp_path / "meminfo", tmp_path / "cgroup"
-    meminfo.write_text("MemTotal:  9 kB\nMemAvailable:     100 kB\n")
-    membership.write_text("0::/job/step\n")
-    for folder, limit, used in [("job", "50000", "20000"), ("job/step", "max", "1000")]:
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "memory.max").write_text(limit + "\n")
-        (tmp_path / folder / "memory.current").write_text(used + "\n")
-    assert available_bytes(meminfo, tmp_path, membership) == 30000
-    assert available_bytes(meminfo, tmp_path, tmp_path / "nothing") == 102400
-    assert available_bytes(tmp_path / "nothing", tmp_path, tmp_path / "nothing") == float("inf")
