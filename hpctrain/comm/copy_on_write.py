@@ -16,6 +16,8 @@ from functools import cache
 
 import numpy as np
 
+from hpctrain.comm.system_calls import FileMapping
+
 _PAGEMAP = "/proc/self/pagemap"  # eight bytes for each page of this process; see proc(5)
 _OWN_COPY = (0b100, 0b010)  # highest bits of an entry: in memory or swapped out, and not a page of a file
 
@@ -29,8 +31,8 @@ class CopyOnWrite:
 
     def __init__(self, descriptor: int, num_bytes: int) -> None:
         """`num_bytes`, more than 0, is a multiple of `mmap.PAGESIZE`."""
-        self._memory = mmap.mmap(descriptor, num_bytes, flags=mmap.MAP_PRIVATE)
-        self.array = np.frombuffer(self._memory, np.uint8)
+        self._memory = FileMapping(descriptor, num_bytes, mmap.MAP_PRIVATE)
+        self.array = np.asarray(self._memory)
         self._entries = np.empty(num_bytes // mmap.PAGESIZE, np.uint64)
         self._offset = self.array.ctypes.data // mmap.PAGESIZE * self._entries.itemsize
 

@@ -11,17 +11,17 @@ from __future__ import annotations
 
 import mmap
 import os
-import re
 import resource
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import accumulate
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from hpctrain.comm.available_memory import cgroup_room, node_room
+from hpctrain.comm.system_calls import FileMapping, memfd_create
 from hpctrain.errors import SharedMemoryError
 
 Backing = Callable[[], tuple[int, str]]
@@ -49,7 +49,7 @@ class Gathering(Protocol):
 
 def anonymous() -> tuple[int, str]:
     """A file without a name, limited only by the size of the memory; other ranks open it through /proc."""
-    descriptor = os.memfd_create("hpctrain")
+    descriptor = memfd_create()
     return descriptor, f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
@@ -74,7 +74,7 @@ def map_untouched(descriptor: int, num_bytes: int) -> np.ndarray:
 def _mapped(descriptor: int, num_bytes: int, flags: int) -> np.ndarray:
     if not num_bytes:
         return np.empty(0, np.uint8)
-    return np.frombuffer(mmap.mmap(descriptor, num_bytes, flags=mmap.MAP_SHARED | flags), np.uint8)
+    return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_SHARED | flags))
 
 
 def claim_at_once(descriptor: int, start: int, stop: int) -> str:
@@ -174,7 +174,7 @@ def _share(
 def _make(backing: Backing) -> tuple[int, _Offer]:
     try:
         descriptor, path = backing()
-    except (OSError, AttributeError) as error:  # AttributeError: a system without memfd_create
+    except OSError as error:
         return -1, _Offer(failure=f"{error}")
     return descriptor, _Offer(path, identity(descriptor), *_room(descriptor))
 
@@ -199,43 +199,12 @@ def _room(descriptor: int) -> tuple[float, str]:
     """The number of bytes by which a file may grow, and the resource that limits it."""
     system = os.fstatvfs(descriptor)
     limits = [
-        (_available_memory(), "of memory"),
+        (node_room(), "of memory"),
         (cgroup_room(), "of the memory that this job or container may use"),
     ]
     if system.f_blocks:  # an anonymous file lies in a file system without a size
         limits.append((system.f_bavail * system.f_frsize, f"in {SHM} (docker run --shm-size=... makes it larger)"))
     return min(limits)
-
-
-def free_memory() -> float:
-    """The bytes that processes of this node may still allocate; infinite if unknown."""
-    return min(_available_memory(), cgroup_room())
-
-
-def _available_memory() -> float:
-    try:
-        with open("/proc/meminfo", encoding="ascii") as lines:
-            return next(float(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
-    except (OSError, StopIteration):
-        return float("inf")
-
-
-def cgroup_room(root: Path = Path("/sys/fs/cgroup"), membership: Path = Path("/proc/self/cgroup")) -> float:
-    """The bytes that the control groups (version 2) of this process still allow; cached file pages count as free."""
-    try:
-        own = re.search(r"^0::/(.*)$", membership.read_text(), re.MULTILINE)
-    except OSError:
-        own = None
-    group = root / own[1] if own else root
-    room = float("inf")
-    for folder in [group, *group.parents]:
-        try:
-            limit, used = float((folder / "memory.max").read_text()), float((folder / "memory.current").read_text())
-            cached = re.search(r"^inactive_file (\d+)$", (folder / "memory.stat").read_text(), re.MULTILINE)
-        except (OSError, ValueError):  # no such file at the root; "max" where there is no limit
-            continue
-        room = min(room, max(0.0, limit - used + float(cached[1] if cached else 0)))
-    return room
 
 
 def _map(mapping: Mapping, descriptor: int, num_bytes: int) -> tuple[np.ndarray, str]:

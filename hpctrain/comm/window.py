@@ -139,7 +139,7 @@ def _open_everywhere(comm: Gathering, backing: Backing) -> tuple[int, str]:
     if comm.rank == 0:
         try:
             descriptor, path = backing()
-        except (OSError, AttributeError) as error:  # AttributeError: a system without memfd_create
+        except OSError as error:
             failure = f"{error}"
     path = comm.gather_objects(path)[0]
     if comm.rank and path:

@@ -55,7 +55,9 @@ class PeerWatch:
             self._mine[0] = max(state, self._mine[0])
 
     def _run(self, then: Callable[[CommunicationError], object]) -> None:
-        select.select([self._process], [], [])
+        ending = select.poll()  # `select.select` refuses descriptors from 1024
+        ending.register(self._process, select.POLLIN)
+        ending.poll()
         time.sleep(_SECONDS_TO_END_TOO)
         if self._its[0] or any(state[0] == _HAS_REPORTED for state in self._states):
             return

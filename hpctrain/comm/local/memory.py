@@ -11,6 +11,7 @@ remains when all of them are killed. A page costs nothing until it is used.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import select
@@ -19,6 +20,7 @@ from dataclasses import dataclass
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 
 from hpctrain.comm.local.exit_status import UNKNOWN_EXIT_CODE, open_pidfd
+from hpctrain.comm.system_calls import memfd_create
 from hpctrain.errors import EnvironmentProblem
 
 CONTEXTS = 1024
@@ -128,18 +130,26 @@ def create(size: int) -> int:
     Other programs do not inherit the descriptor. Raises EnvironmentProblem if the system does not provide such files.
     """
     try:
-        made = os.memfd_create("hpctrain")
+        made = memfd_create()
         descriptor = fcntl(made, F_DUPFD_CLOEXEC, 3)  # lower ones are standard input and output, even if closed
         os.close(made)
+    except OSError as error:
+        advice = "raise ulimit -n" if error.errno == errno.EMFILE else "start the ranks with mpirun or srun instead"
+        raise EnvironmentProblem(
+            f"cannot create the memory that {size} local ranks share (memfd_create: {error.strerror}): {advice}"
+        ) from error
+    try:
         os.ftruncate(descriptor, _num_bytes(size))
-    except (OSError, AttributeError) as error:  # AttributeError: not Linux
+    except OSError as error:
+        os.close(descriptor)
         raise _no_memory(size, error) from error
     return descriptor
 
 
-def _no_memory(size: int, error: Exception) -> EnvironmentProblem:
+def _no_memory(size: int, error: OSError) -> EnvironmentProblem:
     wanted = f"{_num_bytes(size) / 2**20:,.0f} MiB of address space for {size} local ranks to share"
-    return EnvironmentProblem(f"cannot map {wanted} ({error}): start fewer ranks, or raise ulimit -v")
+    option = {errno.EFBIG: "-f", errno.EMFILE: "-n"}.get(error.errno or 0, "-v")
+    return EnvironmentProblem(f"cannot map {wanted} ({error}): start fewer ranks, or raise ulimit {option}")
 
 
 def _num_bytes(size: int) -> int:

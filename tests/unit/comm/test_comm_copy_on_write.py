@@ -12,11 +12,12 @@ from hypothesis import strategies as st
 
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
 from hpctrain.comm.shared_memory import map_shared
+from hpctrain.comm.system_calls import memfd_create
 
 
 def test_a_view_shows_the_shared_pages_but_those_that_were_written_to() -> None:
     num_bytes = 5 * mmap.PAGESIZE
-    descriptor, pagemap = os.memfd_create("test"), open_pagemap()
+    descriptor, pagemap = memfd_create(), open_pagemap()
     os.posix_fallocate(descriptor, 0, num_bytes)
     shared, view = map_shared(descriptor, num_bytes), CopyOnWrite(descriptor, num_bytes)
     pages = view.array.reshape(5, -1)

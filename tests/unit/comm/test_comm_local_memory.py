@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import subprocess
@@ -85,9 +86,17 @@ def test_connecting_again_finds_the_same_ranks() -> None:
 
 
 def test_a_machine_without_such_memory_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "memfd_create")
-    with pytest.raises(EnvironmentProblem, match="MiB of address space for 4 local ranks"):
+    def refuse() -> int:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    monkeypatch.setattr("hpctrain.comm.local.memory.memfd_create", refuse)
+    with pytest.raises(EnvironmentProblem, match=r"4 local ranks share .*not implemented.* mpirun or srun"):
         create(4)
+
+
+def test_a_python_without_memfd_create_has_local_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    assert MappedMemory(create(2), 2).ending(1) is None
 
 
 def test_a_limit_on_address_space_is_a_clear_error() -> None:
