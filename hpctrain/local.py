@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from hpctrain.errors import EnvironmentProblem, InputError
+from hpctrain.errors import InputError
+from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.local_launch import run_local_ranks
 from hpctrain.launch.mismatch import check_local_launch
@@ -27,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         case ["-h" | "--help", *_]:
             print(_USAGE, end="")
             return 0
-        case ["-n", number, first, *rest] if number.isdecimal() and int(number) > 0:
+        case ["-n", number, first, *rest] if number.isdecimal() and len(number) < 1000 and int(number) > 0:
             return _start([sys.executable, first, *rest], int(number))
         case _:
             print(
@@ -38,9 +39,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _start(command: Sequence[str], size: int) -> int:
     try:
+        check_flags({"-n": size})
         check_local_launch(detect_launcher(), size)
         return run_local_ranks(command, size)
-    except EnvironmentProblem as problem:
+    except InputError as problem:
         print(f"hpctrain: {problem}", file=sys.stderr)
         return problem.exit_code
 

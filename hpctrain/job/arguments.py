@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from hpctrain.errors import InputError
+from hpctrain.job.limits import check_flags
 
 
 class Parser(argparse.ArgumentParser):
@@ -17,6 +18,19 @@ class Parser(argparse.ArgumentParser):
         argparse.ArgumentParser.
         """
         super().__init__(prog, formatter_class=argparse.RawDescriptionHelpFormatter, **options)
+
+    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Also raises InputError for numbers past their limits."""
+        return self._within_limits(super().parse_args(args, namespace))
+
+    def parse_intermixed_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Also raises InputError for numbers past their limits."""
+        return self._within_limits(super().parse_intermixed_args(args, namespace))
+
+    def _within_limits(self, given: argparse.Namespace) -> argparse.Namespace:
+        options = (action for action in self._actions if action.option_strings)
+        check_flags({option.option_strings[-1]: getattr(given, option.dest, None) for option in options})
+        return given
 
     def error(self, message: str) -> NoReturn:
         """Raise InputError, so that the command prints one line, once for all ranks."""

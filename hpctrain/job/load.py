@@ -13,6 +13,7 @@ from pydantic.fields import FieldInfo
 from hpctrain.job.check import check
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, nearest_setting, sections, written
+from hpctrain.job.limits import past_limits
 from hpctrain.job.problem import Problem, settings_error
 from hpctrain.job.sections.section import Section
 from hpctrain.job.settings import Job, Parallel
@@ -112,12 +113,15 @@ def _table(tables: Tables, section: str) -> dict[str, Any]:
 
 def _validate(section: str, kind: type[Section], table: dict[str, Any]) -> tuple[Section, list[Problem]]:
     """The section, with defaults instead of invalid values, and a problem for each of those."""
+    large = dict(past_limits(section, table))
+    table = {key: value for key, value in table.items() if key not in large}
+    problems = [Problem((f"{section}.{key}",), text) for key, text in large.items()]
     try:
-        return kind.model_validate(table, strict=True), []
+        return kind.model_validate(table, strict=True), problems
     except ValidationError as error:
         wrong = dict.fromkeys(str(entry["loc"][0]) for entry in error.errors())
         rest = {key: value for key, value in table.items() if key not in wrong}
-        problems = [_bad_value(f"{section}.{key}", table[key], kind.model_fields[key]) for key in wrong]
+        problems += [_bad_value(f"{section}.{key}", table[key], kind.model_fields[key]) for key in wrong]
         return kind.model_validate(rest, strict=True), problems
 
 

@@ -15,6 +15,9 @@ from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
 Tables = dict[str, Any]
 
+_MOST_SHOWN = 300  # characters of an override, in a message
+_MOST_PARSED = 10**6  # characters, to find the line of a setting: the time grows with the square of the lines
+
 
 class JobSource:
     """Settings before validation.
@@ -49,7 +52,8 @@ class JobSource:
         """
         for key in keys:
             if key in self._overrides:
-                return f'override "{self._overrides[key]}"'
+                override = self._overrides[key]
+                return f'override "{override[:_MOST_SHOWN]}{"..." * (len(override) > _MOST_SHOWN)}"'
             line = _line_of(self._text, key.split("."))
             if line:
                 return f"{self.name}, line {line}"
@@ -132,6 +136,8 @@ def _parse(name: str, text: str) -> Tables:
         shown = lines[min(line, len(lines)) - 1].strip()
         hint = '; text must be in quotes: key = "text"' if reason == "Invalid value" else ""
         raise SettingsError(f"{name}, line {line}, column {column}: not TOML: {reason}: {shown}{hint}") from None
+    except ValueError:
+        raise SettingsError(f"{name}: a number has thousands of digits (see docs/limits.md)") from None
 
 
 def _value(text: str, path: Sequence[str]) -> Any:
@@ -139,7 +145,7 @@ def _value(text: str, path: Sequence[str]) -> Any:
     kind = _kind(path)
     try:
         table = tomllib.loads(f"value = {text}")
-    except (tomllib.TOMLDecodeError, RecursionError):
+    except (ValueError, RecursionError):  # not TOML, or a number with more digits than Python reads
         table = {}
     value = table["value"] if table.keys() == {"value"} else text
     if kind is str and not isinstance(value, str):
@@ -170,10 +176,13 @@ def _line_of(text: str, path: Sequence[str]) -> int | None:
     which it can be parsed. So this needs no second TOML parser, and also works for values with several lines.
     """
     lines = text.split("\n")
-    begin = 1
+    begin, parsed = 1, 0
     for end in range(1, len(lines) + 1):
+        start = "\n".join(lines[:end])
+        if (parsed := parsed + len(start)) > _MOST_PARSED:
+            return None
         try:
-            table: Any = tomllib.loads("\n".join(lines[:end]))
+            table: Any = tomllib.loads(start)
         except tomllib.TOMLDecodeError:
             continue
         for part in path:

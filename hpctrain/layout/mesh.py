@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpctrain.errors import MeshError
@@ -75,6 +75,13 @@ class Mesh:
         """
         here = self.coordinates(rank)
         return [self.rank({**here, axis: place}) for place in range(self.axes.get(axis, 1))]
+
+    def groups(self, axis: str) -> Iterator[range]:
+        """Each `group` of an axis that the mesh has once, in the order of their first ranks."""
+        stride = math.prod([*self.axes.values()][[*self.axes].index(axis) + 1 :])
+        span = stride * self.axes[axis]
+        for block in range(0, self.size, span):
+            yield from (range(first, block + span, stride) for first in range(block, block + stride))
 
     def holders(self, rank: int) -> list[int]:
         """The ranks with the same weights: they differ on "data", and as neighbours on "domain"."""

@@ -13,6 +13,7 @@ from zlib import crc32
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import MeshError, SettingsError
+from hpctrain.job.limits import check_pipeline
 from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.settings import Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
@@ -318,8 +319,7 @@ class Plan:
 def _check_nodes(mesh: Mesh, nodes: Sequence[int]) -> None:
     """Raise MeshError if ranks that divide layers are on several nodes."""
     tensor = mesh.axes["tensor"]
-    for rank in range(len(nodes) if tensor > 1 else 0):
-        sharing = mesh.group("tensor", rank)
+    for sharing in mesh.groups("tensor") if tensor > 1 and nodes else ():
         if (num_nodes := len({nodes[its] for its in sharing})) > 1:
             fitting = gcd(tensor, *Counter(nodes).values())
             advice = f"use parallel.tensor={fitting}" if fitting > 1 else "use parallel.pipeline"
@@ -344,4 +344,5 @@ def schedule_of(settings: Parallel, stages: int, micro_batches: int) -> Schedule
     """
     if stages == 1:
         return accumulate(micro_batches)
+    check_pipeline(stages, settings.chunks or 1, micro_batches)
     return lower(SCHEDULES[settings.schedule](stages, micro_batches, settings.chunks), window=stages // 2 + 1)

@@ -14,6 +14,7 @@ from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
+from hpctrain.job.limits import RUNS, check_count
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import load_site
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
@@ -82,7 +83,10 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
         raise InputError("--launcher is for runs started here: with --submit the site profile (slurm/sites) sets it")
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
-    return NewStudy(_asked(given, arguments), _slurm(given) if given.submit else None, given.dry_run)
+    asked = _asked(given, arguments)
+    num_runs = len(asked.ranks) * len(asked.modes) * len(asked.variants) * asked.repeats
+    check_count(num_runs, RUNS, "runs (--ranks x --mode x --compare x --repeats)")
+    return NewStudy(asked, _slurm(given) if given.submit else None, given.dry_run)
 
 
 def _asked(given: argparse.Namespace, arguments: Sequence[str]) -> StudyOptions:

@@ -12,8 +12,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from itertools import product
+from math import prod
 
 from hpctrain.errors import InputError
+from hpctrain.job.limits import VARIANTS, check_count
 
 Settings = tuple[str, ...]
 """One or several `section.key=value`."""
@@ -27,7 +29,9 @@ def variants_of(comparisons: Sequence[str]) -> tuple[Settings, ...]:
 
     Raises InputError for text that is no comparison, and if two variants are equal.
     """
-    variants = [sum(choice, ()) for choice in product(*map(_choices, comparisons))]
+    choices = [*map(_choices, comparisons)]
+    check_count(prod(map(len, choices)), VARIANTS, "variants (all combinations of --compare)")
+    variants = [sum(choice, ()) for choice in product(*choices)]
     twice = [name_of(variant) for variant in dict.fromkeys(variants) if variants.count(variant) > 1]
     if twice:
         raise InputError(f"--compare: {twice[0]} is there twice")

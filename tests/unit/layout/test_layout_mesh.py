@@ -23,6 +23,7 @@ def test_groups_of_an_axis_share_out_the_ranks(mesh: Mesh) -> None:
         groups = {tuple(mesh.group(axis, rank)) for rank in range(mesh.size)}
         assert all(len(group) == degree for group in groups)
         assert sorted(rank for group in groups for rank in group) == list(range(mesh.size))
+        assert [*map(tuple, mesh.groups(axis))] == sorted(groups)
 
 
 def test_a_free_axis_takes_what_is_left() -> None:

@@ -1,0 +1,173 @@
+"""Upper limits of the numbers and lists in a job and on command lines; docs/limits.md shows them.
+
+A limit is above anything real, and catches a slip of the keyboard before time or memory is spent on it. Whether a model
+or a table fits into the memory of this machine is checked later, by `train/memory_check.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import inf
+from typing import Any
+
+from hpctrain.errors import InputError, SettingsError
+
+ANY = 10**100
+"""For a whole number that costs nothing, however large it is. Products of such numbers still fit into a float."""
+RANKS = 2**20
+RANKS_OF_A_NODE = 4096
+STAGES = 1024
+MICRO_BATCHES = 100_000
+"""In a step, counted once for each part of the model that computes them."""
+LAYERS = 10_000
+WIDTH = 10**9
+RUNS = 100_000
+"""Of a study."""
+VARIANTS = 1000
+"""Of a study."""
+
+SETTINGS: Mapping[str, float] = {
+    "run.local_ranks": RANKS_OF_A_NODE,
+    "run.threads": 4096,
+    "run.log_every": ANY,
+    "data.split_seed": ANY,
+    "data.shape": WIDTH,
+    "data.scale": inf,
+    "data.prefetch": ANY,
+    "data.grid": 10**6,
+    "data.context": WIDTH,
+    "model.channels": WIDTH,
+    "model.kernel_size": 9999,
+    "model.hidden": WIDTH,
+    "model.layers": LAYERS,
+    "model.width": WIDTH,
+    "model.heads": 10**6,
+    "model.kv_heads": 10**6,
+    "model.experts": 10**7,
+    "model.capacity": 1e100,
+    "training.epochs": ANY,
+    "training.max_steps": ANY,
+    "training.batch_size": ANY,
+    "training.batch_per_rank": ANY,
+    "training.accumulate": MICRO_BATCHES,
+    "training.clip_norm": inf,
+    "training.micro_batches": MICRO_BATCHES,
+    "training.evaluate_every": ANY,
+    "optimizer.lr": inf,
+    "optimizer.lr_factors": inf,
+    "optimizer.eps": inf,
+    "optimizer.weight_decay": inf,
+    "schedule.warmup_steps": ANY,
+    "schedule.step_size": ANY,
+    "parallel.data": RANKS,
+    "parallel.pipeline": STAGES,
+    "parallel.tensor": RANKS_OF_A_NODE,
+    "parallel.domain": RANKS_OF_A_NODE,
+    "parallel.experts": RANKS_OF_A_NODE,
+    "parallel.micro_batches": MICRO_BATCHES,
+    "parallel.chunks": STAGES,
+    "parallel.cut": ANY,
+    "parallel.num_servers": RANKS,
+    "parallel.max_staleness": ANY,
+    "parallel.sync_every": ANY,
+    "parallel.sync_growth": inf,
+    "parallel.outer_lr": inf,
+    "parallel.fragments": ANY,
+    "parallel.compression_rank": ANY,
+    "comm.stall_seconds": inf,
+    "comm.verify_every": ANY,
+    "comm.bucket_bytes": ANY,
+    "checkpoint.every_steps": ANY,
+    "checkpoint.every_minutes": inf,
+    "checkpoint.keep": ANY,
+}
+"""The largest value of each setting whose type has none; of a list or a table, that of each entry."""
+
+LENGTHS: Mapping[str, int] = {
+    "run.metrics_to": 1000,
+    "data.features": 10**6,
+    "data.categories": 10**6,
+    "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
+    "data.grid": 2,
+    "model.options": 10_000,
+    "model.channels": LAYERS,
+    "model.hidden": LAYERS,
+    "optimizer.lr_factors": 10_000,
+    "parallel.order": 5,
+    "parallel.cut": LAYERS,
+}
+"""The largest number of entries of each list and table."""
+
+FLAGS: Mapping[str, float] = {
+    "--ranks": RANKS,
+    "--nodes": RANKS,
+    "--fit": RANKS,
+    "--largest": RANKS,
+    "--ranks-per-node": RANKS_OF_A_NODE,
+    "-n": RANKS_OF_A_NODE,
+    "--cores-per-rank": 4096,
+    "--gpus-per-node": 4096,
+    "--warn-seconds": 65_535,  # Slurm's own limit for --signal
+    "--repeats": ANY,
+    "--steps": ANY,
+    "--last": inf,
+    "--max-seconds": inf,
+}
+"""The largest value of each numeric option, in every command that has it."""
+
+
+def past_limits(section: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """The key and a message for each setting of a section that is too large. The values need not be valid otherwise."""
+    for key, value in table.items():
+        name = f"{section}.{key}"
+        entries = [*value.values()] if isinstance(value, dict) else value if isinstance(value, list) else None
+        if entries is not None and len(entries) > LENGTHS.get(name, inf):
+            yield key, f"{name} has {len(entries):,} entries, but may have {_at_most(LENGTHS[name])}"
+        elif (number := _largest(entries or [value])) > SETTINGS.get(name, inf):
+            verb = "is" if entries is None else "has an entry of"
+            yield key, f"{name} {verb} {written(number)}, but must be {_at_most(SETTINGS[name])}"
+
+
+def check_flags(given: Mapping[str, Any]) -> None:
+    """Raise InputError if options, by their names on the command line, are too large, alone or together."""
+    for flag, value in given.items():
+        if (number := _largest(value if isinstance(value, tuple) else (value,))) > FLAGS.get(flag, inf):
+            raise InputError(f"{flag} is {written(number)}, but must be {_at_most(FLAGS[flag])}")
+    nodes, ranks_per_node = given.get("--nodes") or 1, given.get("--ranks-per-node") or 1
+    check_count(nodes * ranks_per_node, RANKS, f"ranks (--nodes {nodes} x --ranks-per-node {ranks_per_node})")
+
+
+def check_count(number: int, most: int, what: str) -> None:
+    """Raise InputError if a number that follows from several options is too large; `what` names it, and the options."""
+    if number > most:
+        raise InputError(f"there would be {written(number)} {what}, but there may be {_at_most(most)}")
+
+
+def check_pipeline(stages: int, chunks: int, micro_batches: int) -> None:
+    """Raise SettingsError for a pipeline whose schedule is too long. `chunks`: of each stage."""
+    if stages > STAGES:
+        raise SettingsError(f"parallel.pipeline gives {stages:,} stages, but there may be {_at_most(STAGES)}")
+    if (passes := stages * chunks * micro_batches) > MICRO_BATCHES:
+        parts = f"{stages:,} stages (parallel.pipeline)" + f" x {chunks:,} parallel.chunks" * (chunks > 1)
+        raise SettingsError(
+            f"{parts} x {micro_batches:,} micro-batches are {passes:,} forward passes in a step, but there may be "
+            f"{_at_most(MICRO_BATCHES)}: use fewer parallel.micro_batches (training.micro_batches if reproducible)"
+        )
+
+
+def written(number: float) -> str:
+    """A number with all its digits, and a long one as a power of ten: "65,535", "1e+30"."""
+    if isinstance(number, float):
+        return f"{number:g}"
+    if number < 10**16:
+        return f"{number:,}"
+    return f"{number:.3g}" if number < 10**308 else "more than 1e+308"
+
+
+def _at_most(limit: float) -> str:
+    return f"at most {written(limit)} (see docs/limits.md)"
+
+
+def _largest(values: Any) -> float:
+    """The largest of those that are finite numbers; others are refused for their type."""
+    return max((value for value in values if isinstance(value, int | float) and value < inf), default=0)
