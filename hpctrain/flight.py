@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 import sys
 import time
-from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from hpctrain.comm.flight_log import OPEN, UNDER_WAY, FlightLog, Record, read
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import InputError
+from hpctrain.job.arguments import Parser
+from hpctrain.printable import say
 from hpctrain.resilience.rank_status import RankStatus
 from hpctrain.resilience.stall_report import RanksView, states
 from hpctrain.run_dir.run_dir import RunDir
@@ -29,16 +30,16 @@ temporary directory of each node; they are removed when the script ends normally
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table; return the exit code."""
-    parser = ArgumentParser("hpctrain.flight", description=_DESCRIPTION, formatter_class=RawDescriptionHelpFormatter)
+    parser = Parser("python -m hpctrain.flight", description=_DESCRIPTION)
     parser.add_argument("paths", nargs="+", type=Path, metavar="RUN_OR_FILE", help="run directories or *.flight files")
     parser.add_argument("--last", type=int, default=10, metavar="N", help="operations of each rank; default: 10")
-    given = parser.parse_args(arguments)
     try:
+        given = parser.parse_args(arguments)
         logs = [read(file) for path in given.paths for file in _files(path)]
     except InputError as error:
-        print(f"hpctrain.flight: {error}", file=sys.stderr)
+        say(f"hpctrain.flight: {error}", file=sys.stderr)
         return error.exit_code
-    print(flight_table(sorted(logs, key=lambda log: log.rank), given.last))
+    say(flight_table(sorted(logs, key=lambda log: log.rank), given.last))
     return 0
 
 

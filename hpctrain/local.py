@@ -10,6 +10,7 @@ from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.local_launch import run_local_ranks
 from hpctrain.launch.mismatch import check_local_launch
+from hpctrain.printable import say
 
 _USAGE = """\
 usage: python -m hpctrain.local -n N SCRIPT.py [ARGUMENT ...]
@@ -26,12 +27,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Start the ranks and wait for them; return the exit code."""
     match list(sys.argv[1:] if arguments is None else arguments):
         case ["-h" | "--help", *_]:
-            print(_USAGE, end="")
+            say(_USAGE, end="")
             return 0
         case ["-n", number, first, *rest] if number.isdecimal() and len(number) < 1000 and int(number) > 0:
             return _start([sys.executable, first, *rest], int(number))
         case _:
-            print(
+            say(
                 f"hpctrain: give the number of ranks and a program: -n N SCRIPT.py\n\n{_USAGE}", end="", file=sys.stderr
             )
             return InputError.exit_code
@@ -43,7 +44,7 @@ def _start(command: Sequence[str], size: int) -> int:
         check_local_launch(detect_launcher(), size)
         return run_local_ranks(command, size)
     except InputError as problem:
-        print(f"hpctrain: {problem}", file=sys.stderr)
+        say(f"hpctrain: {problem}", file=sys.stderr)
         return problem.exit_code
 
 

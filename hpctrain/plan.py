@@ -14,6 +14,7 @@ from hpctrain.formatting import columns, duration, interval, percent, rate, size
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
+from hpctrain.printable import say
 
 if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.costs.mesh_step import MeshStep
@@ -40,10 +41,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
         request = parse(given.job)
         job = load_job(request.job, request.overrides)
-        print("\n".join(_plan(job, given.ranks, given.nodes, given.link)))
+        say("\n".join(_plan(job, given.ranks, given.nodes, given.link)))
         return 0
     except HpctrainError as error:
-        print(f"hpctrain: {error}", file=sys.stderr)
+        say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
 
 

@@ -20,6 +20,7 @@ from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_ran
 from hpctrain.launch.slurm.script import code_dir, job_dir, log_pattern, render
 from hpctrain.launch.slurm.site import Site, load_site
 from hpctrain.launch.slurm.snapshot import take_snapshot
+from hpctrain.printable import say
 from hpctrain.run_dir.run_dir import RunDir
 
 _DESCRIPTION = """\
@@ -39,12 +40,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         site = _site(given)
         batch = _batch(given, site)
         script = render(batch, site)
-        print(script, end="", flush=True)
+        say(script, end="")
         if given.dry_run:
             return 0
         return _submit(batch, site, script, given.follow)
     except HpctrainError as error:
-        print(f"hpctrain: {error}", file=sys.stderr)
+        say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
 
 
@@ -151,7 +152,7 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
     if obstacle := queue.why_not_now(script):
         if batch.nodes > (there := queue.num_nodes(site.partition)):
             raise EnvironmentProblem(f"--nodes {batch.nodes} would wait forever: the partition has {there}")
-        print(f"hpctrain: this job will wait until the nodes have changed: {obstacle}", file=sys.stderr, flush=True)
+        say(f"hpctrain: this job will wait until the nodes have changed: {obstacle}", file=sys.stderr)
     Path(batch.log).parent.mkdir(parents=True, exist_ok=True)  # Slurm does not create folders
     job_id = queue.submit(script, hold=batch.snapshot)
     directory = job_dir(batch, site, job_id)
@@ -159,7 +160,7 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
         _take_snapshot(job_id, code_dir(directory), batch.job)
     log = Path(batch.log)
     log = log.with_name(log.name.replace("%j", job_id).replace("%A", job_id))
-    print(f"\nsubmitted as job {job_id}\n  run directory {directory}\n  log           {log}", flush=True)
+    say(f"\nsubmitted as job {job_id}\n  run directory {directory}\n  log           {log}")
     return _follow(job_id, log, RunDir(directory)) if follows else 0
 
 
@@ -178,7 +179,7 @@ def _follow(job_id: str, log: Path, run_dir: RunDir) -> int:
         with screen_for(sys.stdout) as screen:
             state = follow(partial(queue.look, job_id), log, screen)
     except KeyboardInterrupt:
-        print(f"job {job_id} continues; scancel {job_id} ends it", file=sys.stderr)
+        say(f"job {job_id} continues; scancel {job_id} ends it", file=sys.stderr)
         return HpctrainError.exit_code
     if state is None:
         raise HpctrainError(f"Slurm no longer knows job {job_id}; see {run_dir.summary}")

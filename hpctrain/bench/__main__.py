@@ -11,6 +11,7 @@ from hpctrain.bench.arguments import BenchOptions, parse
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.printable import say
 from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 
 if TYPE_CHECKING:
@@ -23,14 +24,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         asked = parse(sys.argv[1:] if arguments is None else arguments)
         if isinstance(asked, str):
-            print(asked if prints else "", end="")
+            say(asked if prints else "", end="")
             return 0
         from hpctrain.launch.world import join  # imports NumPy, which must find its threads in the environment
 
         world = join(tuning=str(asked.grade or ""))
     except HpctrainError as error:
         if prints:
-            print(f"hpctrain: {error}", file=sys.stderr, flush=True)
+            say(f"hpctrain: {error}", file=sys.stderr)
         else:
             time.sleep(
                 SECONDS_FOR_RANK_0
@@ -51,22 +52,22 @@ def _run(world: World, asked: BenchOptions) -> int:
     comm = world.group.comm
     results = Results.prepare(asked) if comm.rank == 0 else None
 
-    def say(text: str) -> None:
+    def on_rank_0(text: str) -> None:
         if results is not None:
-            print(text, flush=True)
+            say(text)
 
     for note in world.notes:
-        say(f"# {note}")
+        on_rank_0(f"# {note}")
     failed = False
     if asked.grade:
-        grades = grade_all(world, asked, say)
+        grades = grade_all(world, asked, on_rank_0)
         if results is not None:
-            say(summary(grades))
+            on_rank_0(summary(grades))
             failed = not grades or any(grade.is_slower for grade in grades)
     else:
-        rows = measure_all(world, asked, say)
+        rows = measure_all(world, asked, on_rank_0)
         if results is not None:
-            results.keep(tables_of(rows, comm.library, say), say)
+            results.keep(tables_of(rows, comm.library, on_rank_0), on_rank_0)
             failed = any(row.num_wrong for found in rows.values() for row in found)
     return int(comm.gather_objects(failed)[0])
 

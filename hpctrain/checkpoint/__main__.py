@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import CheckpointError, HpctrainError, InputError
+from hpctrain.printable import encodable, one_line, say
 
 if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.checkpoint.reader import Checkpoint
@@ -43,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return int(given.command(given))
     except HpctrainError as error:
-        print(f"hpctrain.checkpoint: {error}", file=sys.stderr)
+        say(f"hpctrain.checkpoint: {error}", file=sys.stderr)
         return error.exit_code
 
 
@@ -71,17 +72,15 @@ def _print_each(path: Path, check: Callable[[Checkpoint], object], good: str) ->
             problems.append(f"{error}")
     _print_table(("step", "written (UTC)", "bytes", "written by", "state"), rows, numbers=(0, 2))
     for problem in problems:
-        print(problem)
+        say(problem)
     return int(bool(problems))
 
 
 def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path)
-    print(
-        f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes"
-    )
+    say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        print(f"  {name:<13}  {value}")
+        say(f"  {name:<13}  {value}")
     rows = [
         (name, its.dtype, " x ".join(map(str, its.shape)) or "a number", f"{its.num_bytes:,}", f"{len(its.parts)}")
         for name, its in checkpoint.arrays.items()
@@ -98,7 +97,7 @@ def _export(given: Namespace) -> int:
     checkpoint = _newest(given.path)
     checkpoint.verify()
     num_arrays = export(checkpoint, given.file)
-    print(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}")
+    say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}")
     return 0
 
 
@@ -138,7 +137,7 @@ def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], numbers:
     for position, column in enumerate(columns):
         table.add_column(column, justify="right" if position in numbers else "left", no_wrap=True)
     for row in rows:
-        table.add_row(*map(Text, row))
+        table.add_row(*(Text(encodable(one_line(cell), sys.stdout)) for cell in row))
     console = Console()
     if not console.is_terminal:
         console.width = 10_000  # what reads a pipe wraps no lines

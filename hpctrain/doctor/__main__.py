@@ -11,6 +11,7 @@ from hpctrain.doctor.checks import Finding, Status, diagnose
 from hpctrain.doctor.diagnostics import Diagnostics, collect_diagnostics
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.cuda_probe import prove_cuda_aware
+from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _USAGE = """\
@@ -27,10 +28,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Print one report for the whole job; return the exit code. All ranks."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if arguments and set(arguments) <= {"-h", "--help"}:
-        print(_USAGE, end="")
+        say(_USAGE, end="")
         return 0
     if arguments:
-        print(f"hpctrain.doctor takes no arguments, and was given {' '.join(arguments)}", file=sys.stderr)
+        say(f"hpctrain.doctor takes no arguments, and was given {' '.join(arguments)}", file=sys.stderr)
         return EnvironmentProblem.exit_code
     found = collect_diagnostics()
     if found.launcher.rank != 0:
@@ -38,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # might end rank 0 before it has printed.
         return 0
     findings = [*diagnose(found), gpu_buffers(found)]
-    print(report(findings, min(shutil.get_terminal_size().columns, 120)))
+    say(report(findings, min(shutil.get_terminal_size().columns, 120)))
     return EnvironmentProblem.exit_code if any(entry.status is Status.PROBLEM for entry in findings) else 0
 
 

@@ -20,6 +20,7 @@ from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.environment import with_local_process
+from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
 
 SECONDS_FOR_THE_OTHERS = 3.0
@@ -66,7 +67,7 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
     if failure is None:
         return 0
     if not failure.is_explained:
-        print(failure, file=sys.stderr, flush=True)
+        say(failure, file=sys.stderr)
     return 1 if failure.code < 0 else failure.code
 
 

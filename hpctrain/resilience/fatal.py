@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
 from hpctrain.errors import HpctrainError, InputError
+from hpctrain.printable import say
 from hpctrain.resilience.peers import has_reported
 
 if TYPE_CHECKING:
@@ -82,15 +83,14 @@ def end_world_on_exceptions(comm: Communicator) -> None:
 def _say(text: str) -> None:
     """Print to standard error; errors are ignored, because the other ranks must end in any case."""
     with suppress(OSError):
-        sys.stderr.write(text)
-        sys.stderr.flush()
+        say(text, end="", file=sys.stderr)
 
 
 def _append(path: Path, text: str) -> bool:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("a") as file:
-            file.write(text)
+        with path.open("a", encoding="utf-8") as file:
+            say(text, end="", file=file)
     except OSError:
         return False
     return True

@@ -29,6 +29,7 @@ import numpy as np
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError, DeadlockError
+from hpctrain.printable import say
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
 from hpctrain.resilience.stall_report import RanksView, headline, report
 
@@ -234,8 +235,7 @@ class StallWatch:
             self._then(DeadlockError(f"{words}. {why}") if why else CommunicationError(words))
 
     def _report(self, text: str) -> None:
-        sys.stderr.write(f"\n{text}\n")
-        sys.stderr.flush()
+        say(f"\n{text}", file=sys.stderr)
         if self._log is not None:
-            with contextlib.suppress(OSError), self._log.open("a") as file:
-                file.write(f"{text}\n\n")
+            with contextlib.suppress(OSError), self._log.open("a", encoding="utf-8") as file:
+                say(f"{text}\n", file=file)

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from hpctrain.errors import HpctrainError
+from hpctrain.printable import say
 from hpctrain.study.runs.arguments import NewStudy, parse
 from hpctrain.study.runs.commands import ask_old, run_new, submit_new
 
@@ -18,7 +19,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return ask_old(asked)
         return submit_new(asked) if asked.slurm else run_new(asked)
     except HpctrainError as error:
-        print(f"hpctrain: {error}", file=sys.stderr)
+        say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
 
 

@@ -14,6 +14,7 @@ from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.job.command_line import ParsedArguments, parse
 from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
+from hpctrain.printable import say
 from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if request.help or request.version:
         if prints:
             with contextlib.suppress(BrokenPipeError):  # `| head` closes the pipe when it has read enough
-                print(_information(request), flush=True)
+                say(_information(request))
         return 0
     return _train(request, launcher)
 
@@ -51,7 +52,7 @@ def _information(request: ParsedArguments) -> str:
 
 def _refuse(error: HpctrainError, prints: bool) -> int:
     if prints:
-        print(f"hpctrain: {error}", file=sys.stderr, flush=True)
+        say(f"hpctrain: {error}", file=sys.stderr)
     else:
         time.sleep(SECONDS_FOR_RANK_0)  # a launcher ends all ranks when the first has failed: let rank 0 print first
     return error.exit_code
@@ -166,7 +167,7 @@ def _close(session: Session, error: BaseException) -> None:
         for callback in session.callbacks:
             callback.on_end(summary)
     except Exception as another:  # the first error is the one to report
-        print(f"hpctrain: while ending: {another}", file=sys.stderr)
+        say(f"hpctrain: while ending: {another}", file=sys.stderr)
 
 
 if __name__ == "__main__":

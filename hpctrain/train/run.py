@@ -34,7 +34,7 @@ from hpctrain.train.callbacks.metrics import Metrics
 from hpctrain.train.callbacks.picture import write_picture
 from hpctrain.train.callbacks.pipeline_grid import draw
 from hpctrain.train.callbacks.progress import progress
-from hpctrain.train.callbacks.rank_log import RankLog
+from hpctrain.train.callbacks.rank_log import RankLog, log_file
 from hpctrain.train.resume import find_checkpoint, resume
 from hpctrain.train.summary import as_it_ended, make_summary, run_info
 from hpctrain.train.timing.pipeline_bubble import find_bubble
@@ -123,9 +123,7 @@ def _open_run_dir(session: Session, until_the_end: contextlib.ExitStack) -> RunD
     if mine is not None:
         until_the_end.enter_context(hold(mine.path, "wait for its end, or give this job another run.dir"))
     run_dir = next(opened for opened in group.comm.gather_objects(mine) if opened is not None)
-    handler = logging.FileHandler(run_dir.rank_log(group.rank))
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    log.addHandler(handler)
+    log.addHandler(log_file(run_dir.rank_log(group.rank)))
     log.setLevel(logging.INFO)
     log.info("rank %d of %d on %s", group.rank, group.size, socket.gethostname())
     return run_dir

@@ -5,10 +5,11 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 
 from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.arguments import Parser
+from hpctrain.printable import say
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.watch.snapshot import RunSnapshot, Watcher
 
@@ -28,9 +29,7 @@ _LINE_SECONDS = 10.0
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Show the run; return its exit code, or 0 with --once while it runs."""
-    parser = ArgumentParser(
-        "hpctrain.watch", description=_DESCRIPTION, epilog=_EPILOG, formatter_class=RawDescriptionHelpFormatter
-    )
+    parser = Parser("python -m hpctrain.watch", description=_DESCRIPTION, epilog=_EPILOG)
     parser.add_argument(
         "run",
         nargs="?",
@@ -39,11 +38,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="a run directory; runs/JOB or JOB: newest run of a job; default: newest run",
     )
     parser.add_argument("--once", action="store_true", help="print the current state, and exit")
-    given = parser.parse_args(arguments)
     try:
+        given = parser.parse_args(arguments)
         watcher = Watcher(find_run(given.run))
     except InputError as error:
-        print(f"hpctrain.watch: {error}", file=sys.stderr)
+        say(f"hpctrain.watch: {error}", file=sys.stderr)
         return error.exit_code
     try:
         snapshot = watcher.look() if given.once else _follow(watcher)
@@ -82,7 +81,7 @@ def _in_lines(watcher: Watcher) -> RunSnapshot:
     while (snapshot := watcher.look()).exit_code is None:
         if headline(snapshot) != shown and time.monotonic() - shown_at >= _LINE_SECONDS:
             shown_at, shown = time.monotonic(), headline(snapshot)
-            print(shown, flush=True)
+            say(shown)
         time.sleep(_LOOK_SECONDS)
     return _last(watcher)
 

@@ -17,7 +17,7 @@ from hpctrain.job.settings import Parallel
 Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
-BASE = {"errors", "version", "formatting", "url", "whole_file"}
+BASE = {"errors", "version", "formatting", "plotting", "printable", "url", "whole_file"}
 MAY_IMPORT = {
     "layout": set(),
     "schedules": {"layout"},
@@ -55,7 +55,7 @@ MAY_IMPORT = {
 }
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
-MAY_IMPORT["watch"] = {"comm", "run_dir", "train"}
+MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "train"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "checkpoint", "resilience", "launch"}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
@@ -92,7 +92,7 @@ def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
         if module.subpackage in MAY_IMPORT:
             allowed = BASE | MAY_IMPORT[module.subpackage] | {module.subpackage}
         elif module.subpackage in BASE:
-            allowed = {module.subpackage, "errors"}
+            allowed = {module.subpackage, "errors", "printable"}
         elif module.name.count(".") > 1 or (module.is_package and module.subpackage):
             yield f"{module.name}: the subpackage {module.subpackage} is not in MAY_IMPORT"
             continue

@@ -31,6 +31,7 @@ from hpctrain.compat.horovod.torch_state import broadcast_object, broadcast_opti
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.layout.shards import Shard, whole
+from hpctrain.printable import say
 from hpctrain.resilience.stop_request import StopRequest
 
 T = TypeVar("T")
@@ -195,10 +196,10 @@ class _Commits:
         checkpoint, damaged = store.newest(self.directory, self._comm)
         if self._comm.rank == 0:
             for message in damaged:
-                print(f"hvd.elastic: {message}", file=sys.stderr)
+                say(f"hvd.elastic: {message}", file=sys.stderr)
             if checkpoint is not None:
                 words = f"continues from commit {checkpoint.step}, written {checkpoint.written} UTC"
-                print(f"hvd.elastic: {words}; remove {self.directory} to start again", file=sys.stderr)
+                say(f"hvd.elastic: {words}; remove {self.directory} to start again", file=sys.stderr)
         self._number = 0 if checkpoint is None else checkpoint.step
         return None if checkpoint is None else unpack(checkpoint.state["commit"], checkpoint.read)
 

@@ -11,6 +11,7 @@ from typing import Protocol, TextIO
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.slurm.queue import JobState
+from hpctrain.printable import encodable, printable, say
 from hpctrain.run_dir.tail import Tail
 
 LOOK_SECONDS = 2.0
@@ -49,7 +50,7 @@ def follow(
             shown = str(state)
             screen.say(f"--- {shown}\n")
         if text := tail.read(all_of_it=state is None or state.is_over):
-            screen.say(text)
+            screen.say(text.replace("\r\n", "\n"))  # as from the pseudo-terminal of a launcher
             for step, total in _STEP.findall(text)[-1:]:
                 screen.show_step(int(step), int(total))
         if state is None or state.is_over:
@@ -65,8 +66,7 @@ class Lines:
 
     def say(self, text: str) -> None:
         """Write it immediately."""
-        self._stream.write(text)
-        self._stream.flush()
+        say(text, end="", file=self._stream)
 
     def show_step(self, step: int, total: int) -> None:
         """Does nothing: the log shows the steps."""
@@ -87,7 +87,7 @@ def screen_for(stream: TextIO) -> Iterator[Screen]:
 
         class ProgressBar:
             def say(self, text: str) -> None:
-                progress.console.print(text, end="", markup=False, highlight=False, soft_wrap=True)
+                progress.console.out(encodable(printable(text), stream), end="", highlight=False)
 
             def show_step(self, step: int, total: int) -> None:
                 progress.update(bar, completed=step, total=total)

@@ -7,7 +7,6 @@ a particular job.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable, Iterator
 from importlib import resources
 from pathlib import Path, PurePath
@@ -15,6 +14,7 @@ from pathlib import Path, PurePath
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
+from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_dir import RunDir
 
 _LAUNCHERS = {
@@ -91,7 +91,7 @@ def render(batch: SlurmResources, site: Site) -> str:
 
 def quoted(*words: str) -> str:
     """These words, quoted for the shell. On one line, because sbatch searches the beginning of lines for directives."""
-    return shlex.join(words).replace("\n", "'$'\\n''")
+    return shell_line(words).replace("\n", "'$'\\n''")
 
 
 def directives(batch: SlurmResources, site: Site) -> list[str]:

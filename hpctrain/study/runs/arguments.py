@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +16,7 @@ from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RUNS, check_count
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import load_site
+from hpctrain.printable import shell_line
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions
@@ -108,7 +108,7 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str]) -> StudyOptions:
         ranks_per_node=given.ranks_per_node or 0,
         launcher=given.launcher,
         forecast=ForecastOptions(tuple(dict.fromkeys(map(Scaling, given.forecast))), _link(given.link)),
-        command=f"{_PROGRAM} {shlex.join(arguments)}",
+        command=f"{_PROGRAM} {shell_line(arguments)}",
     )
 
 

@@ -15,6 +15,7 @@ from hpctrain.job.load import load_job
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.launch.slurm.resources import this_python
+from hpctrain.printable import say, shell_line
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect
@@ -42,7 +43,7 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
     plan = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
     check_same_study(plan, asked.out)
     if new.dry_run:
-        print("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
+        say("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
         return 0
     with _alone(asked.out):
         keep_plan(plan, asked.out)
@@ -63,15 +64,16 @@ def submit_new(new: NewStudy) -> int:
     missing = [planned for planned, row in zip(plan.runs, rows, strict=True) if row.status != "completed"]
     jobs = jobs_of(plan, missing, base, new.slurm.site, asked.out)
     if new.dry_run:
-        print("\n".join(job.text() for job in jobs), end="")
+        say("\n".join(job.text() for job in jobs), end="")
         return 0
     with _alone(asked.out):  # released before jobs are submitted, because the first may start immediately and need it
         keep_plan(plan, asked.out)
     if not jobs:
         _report(plan, asked.out, plan.forecast)
         return 0
-    submit(jobs, asked.out, _say)
-    _say(f"each job updates {asked.out}/report.html; `python -m hpctrain.study report {asked.out}` does so too")
+    submit(jobs, asked.out, say)
+    folder = shell_line([str(asked.out)])
+    say(f"each job updates {asked.out}/report.html; `python -m hpctrain.study report {folder}` does so too")
     return 0
 
 
@@ -89,15 +91,15 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                 raise SettingsError(f"{old.out}: paths of the job are relative to {plan.folder}: continue from there")
             check_same_study(plan, old.out)
             if job_id := slurm_job_id():
-                keep_nodes(old.out, job_id, _say)
+                keep_nodes(old.out, job_id, say)
             with _alone(old.out):
                 return _run(plan, old.out, start, old.ranks)
         case "report":
             _report(plan, old.out, asked)
         case "grade":
-            print(grade_text(plan, old.out, old.ranks), end="")
+            say(grade_text(plan, old.out, old.ranks), end="")
         case _:
-            print(forecast_text(plan, old.out, asked), end="")
+            say(forecast_text(plan, old.out, asked), end="")
     return 0
 
 
@@ -117,16 +119,16 @@ def _run(plan: StudyPlan, out: Path, start: Launch, ranks: Sequence[int] = ()) -
     """Run missing runs, and write the report; return 1 if a run did not complete. Raises Preempted."""
     for number in _STOPPING:
         signal.signal(number, signal.default_int_handler)
-    again = f"`python -m hpctrain.study continue {out}`"
+    again = f"`python -m hpctrain.study continue {shell_line([str(out)])}`"
     try:
-        rows = run_missing(plan, out, start, _say, ranks)
+        rows = run_missing(plan, out, start, say, ranks)
         _try_to_report(plan, out, rows)
     except KeyboardInterrupt:
         raise Preempted(f"stopped; continue with: {again}") from None
     asked = [row for row in rows if not ranks or row.ranks in ranks]
     failed = [row for row in asked if row.status != "completed"]
     if failed:
-        _say(f"{len(failed)} of {len(asked)} runs did not complete; {again} tries again")
+        say(f"{len(failed)} of {len(asked)} runs did not complete; {again} tries again")
     return int(bool(failed))
 
 
@@ -136,15 +138,11 @@ def _try_to_report(plan: StudyPlan, out: Path, rows: Sequence[StudyRun]) -> None
         if any(row.status == "completed" for row in rows):
             _report(plan, out, plan.forecast)
     except HpctrainError as problem:
-        _say(f"no report: {problem}")
+        say(f"no report: {problem}")
 
 
 def _report(plan: StudyPlan, out: Path, asked: ForecastOptions) -> None:
     from hpctrain.study.report.write import write_report  # uses matplotlib, whose import is slow
 
     write_report(collect(plan, out, asked), out)
-    _say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")
-
-
-def _say(text: str) -> None:
-    print(text, flush=True)
+    say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

@@ -16,6 +16,7 @@ from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
 from hpctrain.launch.cores import cores_of_node
 from hpctrain.launch.environment import allocated_cores
+from hpctrain.printable import shell_line
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
@@ -63,7 +64,7 @@ def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
     launcher = plan.launcher.replace("{ranks}", str(planned.ranks)).replace("{nodes}", str(planned.nodes))
     job = [plan.job] if plan.job else []
     training = ["-m", "hpctrain.train", *job, *planned.settings, f"run.dir={out / planned.directory}"]
-    return " ".join(filter(None, [launcher, plan.python, shlex.join(training)]))
+    return " ".join(filter(None, [launcher, plan.python, shell_line(training)]))
 
 
 def launch(command: str, log: Path) -> int:
@@ -73,7 +74,7 @@ def launch(command: str, log: Path) -> int:
     """
     log.parent.mkdir(parents=True, exist_ok=True)
     with log.open("wb", buffering=0) as file:
-        file.write(f"$ {command}\n".encode())
+        file.write(os.fsencode(f"$ {command}\n"))
         # A signal that arrives before the process exists is delivered after it has started.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         # In a separate session, so that Ctrl-C reaches only this process, which forwards it once.

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.launch.directory_lock import hold
+from hpctrain.printable import printable
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.launch import command_of
@@ -21,6 +22,8 @@ from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.whole_file import write_whole
 
 _TABLE = "results.csv"
+# A spreadsheet computes a cell that begins with one of these, unless an apostrophe comes first.
+_FORMULA, _AS_TEXT = ("=", "+", "-", "@"), "'"
 
 Launch = Callable[[str, Path], int]
 """Runs a shell command with its output in a file, and returns its exit code: `launch.launch`."""
@@ -82,4 +85,6 @@ def _write_table(runs: Iterable[StudyRun], out: Path) -> None:
 def _cell(value: Any) -> Any:
     if isinstance(value, Scaling):
         return value.value
+    if isinstance(value, str):
+        return f"{_AS_TEXT if value.lstrip().startswith(_FORMULA) else ''}{printable(value)}"
     return json.dumps(value) if isinstance(value, dict) else value

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from hpctrain import formatting
+from hpctrain.printable import one_line, say, shell_line
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, RunInfo, StepRecord
 from hpctrain.version import __version__
@@ -29,7 +30,7 @@ class Console(Callback):
     def say(self, text: str, style: str = "") -> None:
         """Write one line now, if the output is still open. `style` is for terminals: "bold"; plain text has none."""
         with contextlib.suppress(OSError):  # its reader has ended, or the disk of the log is full: training continues
-            print(text, file=self._stream, flush=True)
+            say(one_line(text), file=self._stream)
 
     def on_start(self, info: RunInfo) -> None:
         """Show the header."""
@@ -79,7 +80,8 @@ class Console(Callback):
             self._table(shares(seconds))
         self._table([("run directory", str(self._info.run_dir))])
         if status != "completed" and RunDir(self._info.run_dir).has_checkpoint:
-            self._table([("continue with", f"the same command and run.dir={self._info.run_dir} run.resume=auto")])
+            settings = shell_line([f"run.dir={self._info.run_dir}", "run.resume=auto"])
+            self._table([("continue with", f"the same command and {settings}")])
 
     def position(self, record: StepRecord | EvaluationRecord) -> str:
         """Step and epoch, aligned from line to line."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TextIO
 
 from hpctrain import formatting
+from hpctrain.printable import encodable, one_line
 from hpctrain.train.callbacks import rates
 from hpctrain.train.callbacks.callback import RunInfo, StepRecord
 from hpctrain.train.callbacks.console import Console
@@ -40,7 +41,7 @@ class ProgressBar(Console):
     def say(self, text: str, style: str = "") -> None:
         """Write one line above the bar."""
         with suppress(OSError):  # as the base class does
-            self._terminal.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+            self._terminal.out(encodable(one_line(text), self._stream), style=style, highlight=False)
 
     def on_start(self, info: RunInfo) -> None:
         """Show the header, then the bar."""

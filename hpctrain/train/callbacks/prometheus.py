@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.printable import printable
 from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.train.callbacks.metric_lines import MetricLines, NoteOnce, scalars
 
@@ -58,7 +59,7 @@ class Prometheus(MetricLines):
     def on_start(self, info: RunInfo) -> None:
         """Report that the run has started."""
         super().on_start(info)
-        self._labels = {"job": info.name, "run": str(info.run_dir.resolve())}
+        self._labels = {"job": printable(info.name), "run": printable(str(info.run_dir.resolve()))}
         self._values = {"ranks": info.world_size, "steps": info.total_steps, "step": info.first_step}
         self._publish()
 

@@ -1,21 +1,47 @@
-"""Notes and checkpoints of a run, in the log of rank 0."""
+"""The log of a rank: its format, and the notes, checkpoints and signs of life in that of rank 0."""
 
 from __future__ import annotations
 
-from logging import Logger
+import logging
+import time
+from datetime import datetime
 from pathlib import Path
 
-from hpctrain.train.callbacks.callback import Callback
+from hpctrain.printable import one_line
+from hpctrain.train.callbacks.callback import Callback, StepRecord
 
 NOTE = "note: "
 """Prefix of a note in the log."""
+
+_ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
+
+
+class _LogLine(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        """One line, with the time zone: `run_dir/run_log.py` reads it on any machine."""
+        moment = datetime.fromtimestamp(record.created).astimezone().isoformat(" ", "milliseconds")
+        return f"{moment} {record.levelname} {one_line(record.getMessage())}"
+
+
+def log_file(path: Path) -> logging.Handler:
+    """A handler that appends to the log of a rank."""
+    handler = logging.FileHandler(path, encoding="utf-8")
+    handler.setFormatter(_LogLine())
+    return handler
 
 
 class RankLog(Callback):
     """Writes notes and checkpoints to `log`, because the standard output may not be kept."""
 
-    def __init__(self, log: Logger) -> None:
+    def __init__(self, log: logging.Logger) -> None:
         self._log = log
+        self._alive = time.monotonic()
+
+    def on_step(self, record: StepRecord) -> None:
+        """Write the step now and then: on other nodes this may be the only sign of life with a time in it."""
+        if time.monotonic() - self._alive >= _ALIVE_SECONDS:
+            self._alive = time.monotonic()
+            self._log.info("step %d", record.step)
 
     def on_checkpoint(self, step: int, path: Path) -> None:
         """Write the path."""
