@@ -31,7 +31,7 @@ from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.node_barrier import NodeBarrier
 from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Communicator, Steps
-from hpctrain.comm.shared_memory import claim_when_used, identity, map_untouched, opened, shared_segments
+from hpctrain.comm.shared_memory import claim_when_used, identity, map_untouched, mappings_left, opened, shared_segments
 from hpctrain.errors import CommunicationError, SharedMemoryError
 from hpctrain.layout.blocks import block, blocks
 
@@ -49,6 +49,7 @@ _NUMBERS = _CHECKSUMS  # behind these: that of an array which others can open, t
 _LEFT = 2 * _CHECKSUMS  # after these: whether it has left
 _UNKNOWN, _CLOSED = 1, 0  # numbers of an array that others have not opened yet, and of one that they cannot
 _BLOCK_BYTES = 256 * 1024  # of an array that is added up where it lies: in the caches until it has been copied
+_SPARE_MAPPINGS = 16384  # left to the rest of the program: each open array takes one for each rank
 _LENGTH_BYTES = 8  # for the length before a text
 _ODD = 0x9E3779B97F4A7C15  # odd, so different numbers stay different
 
@@ -212,9 +213,11 @@ class NodeCollectives:
         """Open the arrays of all ranks; either all ranks succeed, or none uses them."""
         texts, failure = (yield from self.all_gather_text(f"{identity(own.path)} {own.path}")), ""
         try:
+            if mappings_left() < _SPARE_MAPPINGS + self._size:
+                raise SharedMemoryError("too many mappings")
             files = [text.split(" ", 1) for text in texts]
             memories = [opened(path, its_identity, like.nbytes) for its_identity, path in files]
-        except SharedMemoryError as error:  # ranks in separate containers
+        except SharedMemoryError as error:  # also for ranks in separate containers
             failure = str(error)
         if any((yield from self.all_gather_text(failure))):
             own.number = _CLOSED

@@ -22,7 +22,7 @@ import numpy as np
 from hpctrain.arrays.library import library_of
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.comm.communicator import Communicator
-from hpctrain.comm.shared_memory import joined
+from hpctrain.comm.shared_memory import joined, whole_pages
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import aligned_blocks
 
@@ -126,7 +126,7 @@ class SharedArrays:
             arrays = [segment.view(dtype).reshape(shape) for segment in segments]
         else:
             share = aligned_blocks(num_bytes, node.size, PAGESIZE)[node.rank]
-            segments = node.shared_memory(-(-(share.stop - share.start) // PAGESIZE) * PAGESIZE, words)
+            segments = node.shared_memory(whole_pages(share.stop - share.start), words)
             arrays = [joined(segments)[:num_bytes].view(dtype).reshape(shape)]
         own = arrays[node.rank if per == "rank" else 0]
         if num_bytes:

@@ -4,18 +4,23 @@
 
 Nothing has to be freed: the file has no name, and the kernel takes the pages back when the last process that maps them
 drops its arrays or ends, however it ends. Each rank claims its own pages (posix_fallocate), so they lie in the memory
-of its own NUMA domain, and too little memory is reported here, not by a SIGBUS in the middle of a sum.
+of its own NUMA domain, and too little memory is reported here, not by a SIGBUS in the middle of a sum. The file is
+closed once it is mapped, so arrays do not count towards the limit of open files.
 """
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import resource
 import tempfile
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -34,6 +39,10 @@ Claim = Callable[[int, int, int], str]
 """Allocates pages of a file, given its descriptor and a range of bytes; returns the reason if that fails."""
 
 SHM = "/dev/shm"
+
+_MAX_MAP_COUNT = Path("/proc/sys/vm/max_map_count")
+_FEW_MAPPINGS = 64  # other threads may have released some since a mapping failed
+_SIZE_LIMITS = {errno.ENOMEM: (resource.RLIMIT_AS, "-v"), errno.EFBIG: (resource.RLIMIT_FSIZE, "-f")}
 
 
 class Gathering(Protocol):
@@ -61,9 +70,9 @@ def in_shm() -> tuple[int, str]:
     return tempfile.mkstemp(prefix="hpctrain-", dir=SHM)
 
 
-def map_shared(descriptor: int, num_bytes: int) -> np.ndarray:
-    """The whole file as one 1-D uint8 array, with its page table filled."""
-    return _mapped(descriptor, num_bytes, getattr(mmap, "MAP_POPULATE", 0))
+def map_shared(descriptor: int, num_bytes: int, offset: int = 0) -> np.ndarray:
+    """Bytes of a file, from the page at `offset`, as one 1-D uint8 array, with its page table filled."""
+    return _mapped(descriptor, num_bytes, getattr(mmap, "MAP_POPULATE", 0), offset)
 
 
 def map_untouched(descriptor: int, num_bytes: int) -> np.ndarray:
@@ -71,10 +80,10 @@ def map_untouched(descriptor: int, num_bytes: int) -> np.ndarray:
     return _mapped(descriptor, num_bytes, 0)
 
 
-def _mapped(descriptor: int, num_bytes: int, flags: int) -> np.ndarray:
+def _mapped(descriptor: int, num_bytes: int, flags: int, offset: int = 0) -> np.ndarray:
     if not num_bytes:
         return np.empty(0, np.uint8)
-    return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_SHARED | flags))
+    return np.asarray(FileMapping(descriptor, num_bytes, mmap.MAP_SHARED | flags, offset))
 
 
 def claim_at_once(descriptor: int, start: int, stop: int) -> str:
@@ -83,7 +92,7 @@ def claim_at_once(descriptor: int, start: int, stop: int) -> str:
         if stop > start:
             os.posix_fallocate(descriptor, start, stop - start)
     except OSError as error:
-        return f"{error.strerror} for {_mebibytes(stop - start)}"
+        return f"{error.strerror} for {_mebibytes(stop - start)}{_limit_behind(error)}"
     return ""
 
 
@@ -143,7 +152,7 @@ def _share(
     descriptor, offer = _make(backing) if comm.rank == 0 else (-1, _Offer())
     gathered = comm.gather_objects((num_bytes, offer))
     sizes, offer = [size for size, _ in gathered], gathered[0][1]
-    starts = [0, *accumulate(-(-size // mmap.PAGESIZE) * mmap.PAGESIZE for size in sizes)]
+    starts = [0, *accumulate(map(whole_pages, sizes))]
     asked = f"{_mebibytes(sum(sizes))} were asked for by {len(sizes)} ranks"
     try:
         if offer.failure:
@@ -152,7 +161,7 @@ def _share(
             return [], f"{_mebibytes(offer.free_bytes)} are free {offer.where}, and {asked}"
         failure = ""
         if comm.rank > 0:
-            descriptor, failure = _open(offer.path, offer.identity)
+            descriptor, failure = open_file(offer.path, offer.identity)
         failure = failure or claim(descriptor, *starts[comm.rank : comm.rank + 2])
         failed = next(filter(None, comm.gather_objects(failure)), "")
         if failed:
@@ -166,8 +175,7 @@ def _share(
         if descriptor >= 0:
             os.close(descriptor)
         if offer.path and comm.rank == 0:
-            with suppress(OSError):  # an anonymous file has nothing to unlink
-                os.unlink(offer.path)
+            _unlink(offer.path)
     return [whole[start : start + size] for start, size in zip(starts, sizes, strict=False)], ""
 
 
@@ -175,7 +183,7 @@ def _make(backing: Backing) -> tuple[int, _Offer]:
     try:
         descriptor, path = backing()
     except OSError as error:
-        return -1, _Offer(failure=f"{error}")
+        return -1, _Offer(failure=f"{error}{_limit_behind(error)}")
     return descriptor, _Offer(path, identity(descriptor), *_room(descriptor))
 
 
@@ -185,14 +193,17 @@ def identity(file: int | str) -> str:
     return f"{found.st_dev}:{found.st_ino}"
 
 
-def _open(path: str, expected: str) -> tuple[int, str]:
-    """The path of another process may refer to another file in a separate container."""
+def open_file(path: str, expected: str) -> tuple[int, str]:
+    """A descriptor of another rank's file, whose `identity` was `expected` there; or -1, and the reason.
+
+    In a separate container, the path of another process may refer to another file.
+    """
     try:
         if identity(path) == expected:
             return os.open(path, os.O_RDWR), ""
         return -1, f"{path} is another file here (ranks in containers of their own?)"
     except OSError as error:
-        return -1, f"{error} (ranks in containers of their own?)"
+        return -1, f"{error}{_limit_behind(error) or ' (ranks in containers of their own?)'}"
 
 
 def _room(descriptor: int) -> tuple[float, str]:
@@ -212,10 +223,31 @@ def _map(mapping: Mapping, descriptor: int, num_bytes: int) -> tuple[np.ndarray,
     try:
         return mapping(descriptor, num_bytes), ""
     except OSError as error:
-        limit, _ = resource.getrlimit(resource.RLIMIT_AS)
-        is_limited = limit != resource.RLIM_INFINITY
-        its = f" (ulimit -v allows a process {_mebibytes(limit)}: raise it)" if is_limited else ""
-        return np.empty(0, np.uint8), f"{error.strerror} to map {_mebibytes(num_bytes)}{its}"
+        return np.empty(0, np.uint8), f"{error.strerror} to map {_mebibytes(num_bytes)}{_limit_behind(error)}"
+
+
+def _limit_behind(error: OSError) -> str:
+    """The limit of this process that may have caused an error, as a remark for its message; empty if there is none."""
+    if error.errno == errno.EMFILE:
+        return f" (ulimit -n allows a process {resource.getrlimit(resource.RLIMIT_NOFILE)[0]:,} open files: raise it)"
+    if error.errno == errno.ENOMEM and mappings_left() <= _FEW_MAPPINGS:
+        return (
+            " (this process has as many mappings as sysctl vm.max_map_count allows: raise it, or use fewer shared "
+            "arrays, or a larger comm.bucket_bytes)"
+        )
+    kind, option = _SIZE_LIMITS.get(error.errno or 0, (None, ""))
+    if kind is not None and (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+        return f" (ulimit {option} allows a process {_mebibytes(limit)}: raise it)"
+    return ""
+
+
+def mappings_left() -> float:
+    """The number of further mappings that the kernel allows this process (vm.max_map_count); infinite if unknown."""
+    try:
+        with open("/proc/self/maps", "rb") as lines:
+            return int(_MAX_MAP_COUNT.read_text()) - sum(1 for _ in lines)
+    except (OSError, ValueError):
+        return float("inf")
 
 
 def common_backing(comm: Gathering) -> Backing:
@@ -231,35 +263,87 @@ def common_backing(comm: Gathering) -> Backing:
     raise SharedMemoryError("; ".join(failures))
 
 
-def claimed(backing: Backing, num_bytes: int, purpose: str) -> tuple[np.ndarray, int, str]:
-    """Memory created by this rank alone, for other ranks of its node to open.
+class GrowingFile:
+    """Memory that this rank alone creates, piece by piece, for other ranks of its node to open: see `opened`.
 
-    Returns the memory as zeros, (num_bytes,) uint8; its descriptor, to be closed when the others have opened it; and
-    the path that they open. Raises SharedMemoryError.
+    It holds one descriptor for any number of pieces, until it is deleted.
+
+    Attributes:
+        path, identity: of the file.
     """
-    descriptor, path = backing()
-    memory, failure = np.empty(0, np.uint8), claim_at_once(descriptor, 0, num_bytes)
-    if not failure:
-        memory, failure = _map(map_shared, descriptor, num_bytes)
-    if failure:
-        os.close(descriptor)
-        raise SharedMemoryError(f"no shared memory for {purpose}: {failure}")
-    return memory, descriptor, path
+
+    def __init__(self, backing: Backing, purpose: str) -> None:
+        """`purpose` is used in errors. Raises SharedMemoryError."""
+        self._purpose = purpose
+        self._descriptor, offer = _make(backing)
+        if offer.failure:
+            raise SharedMemoryError(f"no shared memory for {purpose}: {offer.failure}")
+        removal = weakref.finalize(self, _remove, self._descriptor, offer.path, os.getpid())
+        removal.atexit = offer.path.startswith(SHM)  # one without a name may stay until the process is gone
+        self.path, self.identity = offer.path, offer.identity
+        self._end = 0
+
+    def extend(self, num_bytes: int) -> tuple[np.ndarray, int]:
+        """A new piece of zeros, (num_bytes,) uint8, and its offset in the file. Raises SharedMemoryError."""
+        offset = self._end
+        memory, failure = np.empty(0, np.uint8), claim_at_once(self._descriptor, offset, offset + num_bytes)
+        if not failure:
+            memory, failure = _map(partial(map_shared, offset=offset), self._descriptor, num_bytes)
+        if failure:
+            raise SharedMemoryError(f"no shared memory for {self._purpose}: {failure}")
+        self._end += whole_pages(num_bytes)
+        return memory, offset
 
 
-def opened(path: str, expected: str, num_bytes: int) -> np.ndarray:
+def _remove(descriptor: int, path: str, owner: int) -> None:
+    os.close(descriptor)
+    if os.getpid() == owner:  # and not a process that was forked from it
+        _unlink(path)
+
+
+def _unlink(path: str) -> None:
+    with suppress(OSError):  # an anonymous file has nothing to unlink
+        os.unlink(path)
+
+
+def opened(path: str, expected: str, num_bytes: int, offset: int = 0) -> np.ndarray:
     """Memory created by another rank of the node, where its `identity` was `expected`: (num_bytes,) uint8.
 
     Raises SharedMemoryError.
     """
     memory = np.empty(0, np.uint8)
-    descriptor, failure = _open(path, expected)
+    descriptor, failure = open_file(path, expected)
     if not failure:
-        memory, failure = _map(map_shared, descriptor, num_bytes)
+        memory, failure = _map(partial(map_shared, offset=offset), descriptor, num_bytes)
         os.close(descriptor)
     if failure:
         raise SharedMemoryError(failure)
     return memory
+
+
+def common_file(comm: Gathering, purpose: str) -> int:
+    """A descriptor of one empty file in memory, on each rank of a node. All ranks; raises SharedMemoryError on all."""
+    failures = []
+    for backing in (anonymous, in_shm):
+        descriptor, offer = _make(backing) if comm.rank == 0 else (-1, _Offer())
+        offer = comm.gather_objects(offer)[0]
+        failure = offer.failure
+        if comm.rank > 0 and not failure:
+            descriptor, failure = open_file(offer.path, offer.identity)
+        failure = next(filter(None, comm.gather_objects(failure)), "")
+        if offer.path and comm.rank == 0:
+            _unlink(offer.path)
+        if not failure:
+            return descriptor
+        if descriptor >= 0:
+            os.close(descriptor)
+        failures.append(failure)
+    raise SharedMemoryError(f"the ranks of this node cannot share {purpose}: {'; '.join(dict.fromkeys(failures))}")
+
+
+def whole_pages(num_bytes: int) -> int:
+    """`num_bytes`, rounded up to a multiple of the page size."""
+    return -(-num_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
 def joined(segments: Sequence[np.ndarray]) -> np.ndarray:

@@ -1,6 +1,6 @@
-"""System calls for shared memory, through the C library where Python's own wrappers fall short. Does not import NumPy.
+"""System calls through the C library where Python's own wrappers fall short. Does not import NumPy.
 
-- `os.memfd_create` is missing from Pythons that are built for old systems, such as those of conda-forge.
+- `os.memfd_create` and `os.pidfd_open` are missing from Pythons that are built for old systems, as by conda-forge.
 - Python's `mmap` keeps a file descriptor open for each mapping, and a large model has thousands of mappings.
 """
 
@@ -15,6 +15,7 @@ import sys
 _MFD_CLOEXEC = 1
 # Linux's number of the system call, for a C library without the function (glibc before 2.27).
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "ppc64le": 360, "ppc64": 360, "s390x": 350}
+_PIDFD_OPEN = 434  # on every processor
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -32,6 +33,16 @@ def memfd_create() -> int:
         descriptor = _LIBC.syscall(ctypes.c_long(number), b"hpctrain", ctypes.c_long(_MFD_CLOEXEC))
     else:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    if descriptor < 0:
+        raise _last_error()
+    return descriptor
+
+
+def pidfd_open(pid: int) -> int:
+    """A descriptor that becomes readable when the process ends. Raises OSError, also on Linux before 5.3."""
+    if sys.platform != "linux":
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    descriptor: int = _LIBC.syscall(ctypes.c_long(_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0))
     if descriptor < 0:
         raise _last_error()
     return descriptor

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Protocol
 
 import numpy as np
 
-from hpctrain.comm.shared_memory import Backing, Gathering, anonymous, in_shm, shared_segments
-from hpctrain.errors import SharedMemoryError
+from hpctrain.comm.shared_memory import Gathering, common_file, shared_segments
 
 _HEAD_BYTES = 64  # at the beginning of each rank's memory, for the count of updates: a line of the caches
 _BLOCK = 32768  # number of elements added at a time, so that they stay in a core's cache
@@ -110,14 +110,8 @@ class SharedLocks:
 
     def __init__(self, comm: Gathering) -> None:
         """All ranks; raises SharedMemoryError."""
-        self._descriptor = -1
-        failures = []
-        for place in (anonymous, in_shm):
-            self._descriptor, failure = _open_everywhere(comm, place)
-            if self._descriptor >= 0:
-                return
-            failures.append(failure)
-        raise SharedMemoryError(f"the ranks of this node cannot share locks: {'; '.join(failures)}")
+        self._descriptor = common_file(comm, "locks")
+        weakref.finalize(self, os.close, self._descriptor).atexit = False
 
     @contextmanager
     def held(self, number: int) -> Iterator[None]:
@@ -127,30 +121,3 @@ class SharedLocks:
             yield
         finally:
             fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, number)
-
-    def __del__(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-
-
-def _open_everywhere(comm: Gathering, backing: Backing) -> tuple[int, str]:
-    """A file created by rank 0, opened by all ranks; or -1, and the first error on any rank."""
-    descriptor, path, failure = -1, "", ""
-    if comm.rank == 0:
-        try:
-            descriptor, path = backing()
-        except OSError as error:
-            failure = f"{error}"
-    path = comm.gather_objects(path)[0]
-    if comm.rank and path:
-        try:
-            descriptor = os.open(path, os.O_RDWR)
-        except OSError as error:
-            failure = f"{error}"
-    failure = next(filter(None, comm.gather_objects(failure)), "")
-    if path and comm.rank == 0:
-        with suppress(OSError):  # an anonymous file has nothing to unlink
-            os.unlink(path)
-    if failure and descriptor >= 0:
-        os.close(descriptor)
-    return (-1 if failure else descriptor), failure

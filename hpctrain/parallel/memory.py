@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ import numpy as np
 
 from hpctrain.arrays.library import gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
-from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segments
+from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segments, whole_pages
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.parallel.weight_partition import NodeSlices
 
@@ -35,14 +34,14 @@ class NodeMemory:
         self._slices = slices
 
     def per_node(self, like: Any, length: int, mapping: Mapping = map_shared) -> Any:
-        """One 1-D array for the node, with the dtype of `like`; its pages are claimed by the ranks that own them.
+        """One 1-D array for the node, with the dtype of `like`; a page is claimed by the owner of its first byte.
 
         `mapping`: of `shared_segments`.
         """
         dtype = host_dtype(like)
         parts = self._slices.all_owned(length, dtype.itemsize)
         mine = parts[self._group.local_rank]
-        num_bytes = -(-(mine.stop - mine.start) * dtype.itemsize // mmap.PAGESIZE) * mmap.PAGESIZE
+        num_bytes = whole_pages(mine.stop * dtype.itemsize) - whole_pages(mine.start * dtype.itemsize)
         node, purpose = self._group.node_comm, "weights and optimizer state"
         segments = self._group.nodes.on_all_nodes(lambda: shared_segments(node, num_bytes, purpose, mapping=mapping))
         return library_of(like).wrap(joined(segments).view(dtype)[:length])

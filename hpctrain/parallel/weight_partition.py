@@ -5,7 +5,6 @@ With replicated weights every rank owns all of them.
 
 from __future__ import annotations
 
-import mmap
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +14,10 @@ import numpy as np
 
 from hpctrain.layout.blocks import aligned_blocks, blocks
 from hpctrain.layout.topology import Topology
+
+# Slices begin at multiples of the smallest page size, whatever that of this machine is: a bucket of 4 MiB has only
+# 64 pages of 64 KiB, fewer than a node may have ranks. So slices, and the order of sums, are the same on every machine.
+_GRAIN_BYTES = 4096
 
 
 class WeightPartition(Protocol):
@@ -91,7 +94,7 @@ class RootPartition:
 
 @dataclass(frozen=True)
 class NodeSlices:
-    """Each rank of a node owns a similar number of complete memory pages of each bucket, stored close to its core.
+    """Each rank of a node owns a similar number of 4 KiB blocks of each bucket, stored close to its core.
 
     Attributes:
         local_rank: number of this rank within its node.
@@ -103,21 +106,21 @@ class NodeSlices:
     local_rank: int
     local_size: int
     num_owners: int
-    is_whole = False  # also if a small model fits into one page
+    is_whole = False  # also if a small model fits into one block
     has_all_state = True  # in shared memory of the node
     is_sharded = False
 
     def owned(self, length: int, itemsize: int) -> slice:
-        """This rank's pages."""
+        """This rank's slice."""
         return self.all_owned(length, itemsize)[self.local_rank]
 
     def of(self, bucket: np.ndarray) -> slice:
-        """This rank's pages of a bucket, a 1-D array."""
+        """This rank's slice of a bucket, a 1-D array."""
         return self.owned(bucket.size, bucket.itemsize)
 
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
-        """The pages of each rank of the node."""
-        cuts = aligned_blocks(length, self.num_owners, mmap.PAGESIZE // itemsize)
+        """The slice of each rank of the node."""
+        cuts = aligned_blocks(length, self.num_owners, _GRAIN_BYTES // itemsize)
         return cuts + [slice(length, length)] * (self.local_size - self.num_owners)
 
 
@@ -194,7 +197,7 @@ class NodeShards(ShardedPartition):
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The block of each rank."""
         num_nodes = max(node for node, _ in self.places) + 1
-        slices = aligned_blocks(length, self.num_owners, mmap.PAGESIZE // itemsize)
+        slices = aligned_blocks(length, self.num_owners, _GRAIN_BYTES // itemsize)
         cuts = [blocks(its.stop - its.start, num_nodes) for its in slices]
         return [
             _shifted(cuts[its][node], slices[its].start) if its < self.num_owners else slice(length, length)

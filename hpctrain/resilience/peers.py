@@ -14,9 +14,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from hpctrain.comm.local.exit_status import open_pidfd
+from hpctrain.comm.system_calls import pidfd_open
 from hpctrain.errors import CommunicationError
 
 if TYPE_CHECKING:
@@ -35,11 +36,14 @@ class PeerWatch:
         """`rank` is that of this process in the world of `size`."""
         own = _pid_namespace()
         peers = node.gather_objects((rank, os.getpid(), own))
-        self._rank, self._pid, its = peers[(node.rank + 1) % node.size]
+        self._rank, self._pid, namespace = peers[(node.rank + 1) % node.size]
         self._size = size
         self._states = node.shared_memory(1, "the states of ranks")
         self._mine, self._its = self._states[node.rank], self._states[(node.rank + 1) % node.size]
-        self._process = open_pidfd(self._pid) if node.size > 1 and its == own else -1
+        self._process = -1
+        if node.size > 1 and namespace == own:
+            with suppress(OSError):  # an old kernel
+                self._process = pidfd_open(self._pid)
         self._owner = os.getpid()
 
     def begin(self, then: Callable[[CommunicationError], object]) -> None:
@@ -58,6 +62,7 @@ class PeerWatch:
         ending = select.poll()  # `select.select` refuses descriptors from 1024
         ending.register(self._process, select.POLLIN)
         ending.poll()
+        os.close(self._process)
         time.sleep(_SECONDS_TO_END_TOO)
         if self._its[0] or any(state[0] == _HAS_REPORTED for state in self._states):
             return

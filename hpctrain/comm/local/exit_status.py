@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-import ctypes
+import errno
+import os
+import select
 import signal
-import sys
+
+from hpctrain.comm.system_calls import pidfd_open
 
 UNKNOWN_EXIT_CODE = 256
 """Replaces an exit code that only the parent process knows; real ones are up to 255."""
 
-_PIDFD_OPEN = 434  # Linux's number of the system call, on every processor
 
-
-def open_pidfd(pid: int) -> int:
-    """A file descriptor that becomes readable when the process ends; -1 on systems without it (Linux before 5.3).
-
-    Many builds of Python target older systems and lack `os.pidfd_open`.
-    """
-    return int(ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)) if sys.platform == "linux" else -1
+def has_ended(pid: int) -> bool:
+    """Whether a process has ended, even if its parent has not noticed yet; False if the system does not tell."""
+    try:
+        descriptor = pidfd_open(pid)
+    except OSError as error:
+        return error.errno == errno.ESRCH
+    try:
+        ending = select.poll()
+        ending.register(descriptor, select.POLLIN)
+        return bool(ending.poll(0))
+    finally:
+        os.close(descriptor)
 
 
 def describe_exit(code: int) -> str:

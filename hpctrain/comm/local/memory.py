@@ -14,13 +14,12 @@ from __future__ import annotations
 import errno
 import mmap
 import os
-import select
-import weakref
+from contextlib import suppress
 from dataclasses import dataclass
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 
-from hpctrain.comm.local.exit_status import UNKNOWN_EXIT_CODE, open_pidfd
-from hpctrain.comm.system_calls import memfd_create
+from hpctrain.comm.local.exit_status import UNKNOWN_EXIT_CODE, has_ended
+from hpctrain.comm.system_calls import memfd_create, pidfd_open
 from hpctrain.errors import EnvironmentProblem
 
 CONTEXTS = 1024
@@ -81,7 +80,7 @@ class MappedMemory:
             raise _no_memory(size, error) from error
         self.size = size
         self.words = self._bytes.cast("q")
-        self._watched: dict[int, int] = {}  # descriptors of processes, by rank
+        self._watched: dict[int, int] = {}  # process ids, by rank
 
     def ring(self, source: int, dest: int) -> Ring:
         """The ring from rank `source` to rank `dest`."""
@@ -95,21 +94,17 @@ class MappedMemory:
 
     def ending(self, rank: int) -> int | None:
         """The exit code of a rank, or the negative number of the signal that killed it; None while it runs."""
-        if (descriptor := self._watched.get(rank)) is not None:
-            look = select.poll()  # several threads may poll at the same time, each with its own object
-            look.register(descriptor, select.POLLIN)
-            if look.poll(0):
-                self._watched.pop(rank, None)
-                self.set_ending(rank, UNKNOWN_EXIT_CODE)
+        if (pid := self._watched.get(rank)) is not None and has_ended(pid):
+            self._watched.pop(rank, None)
+            self.set_ending(rank, UNKNOWN_EXIT_CODE)
         word = self.words[rank * _WORDS]
         return None if word == _RUNS else word - _ENDED
 
     def watch(self, rank: int, pid: int) -> None:
         """Detect from now on whether a rank has ended, if it was not started by the launcher of hpctrain."""
-        descriptor = open_pidfd(pid)
-        if descriptor >= 0:
-            weakref.finalize(self, os.close, descriptor)
-            self._watched[rank] = descriptor
+        with suppress(OSError):  # an old kernel, or a rank in another container
+            os.close(pidfd_open(pid))  # opened for each look, so that descriptors do not grow with the ranks
+            self._watched[rank] = pid
 
     def set_ending(self, rank: int, code: int) -> None:
         """Inform all ranks that one has ended."""

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from hpctrain.comm.local.communicator import LocalCommunicator, new_world
 from hpctrain.comm.local.memory import LocalProcess, create
+from hpctrain.comm.shared_memory import identity, open_file
 from hpctrain.errors import EnvironmentProblem
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
@@ -30,19 +31,17 @@ def meet(store: Store, rank: int, size: int) -> LocalCommunicator:
     """
     descriptor, failure = -1, ""
     if rank == 0:
+        offer = ""
         try:
             descriptor = create(size)
+            offer = f"{_machine()} {identity(descriptor)} /proc/{os.getpid()}/fd/{descriptor}"
         except EnvironmentProblem as problem:
             failure = str(problem)
-        store.set("memory", f"{_machine()} /proc/{os.getpid()}/fd/{descriptor}")
-    else:
-        machine, _, path = store.get("memory").decode().partition(" ")
-        try:
-            if machine != _machine():
-                raise OSError("it is on another machine")
-            descriptor = os.open(path, os.O_RDWR)
-        except OSError as error:
-            failure = f"rank {rank} does not reach the memory of rank 0: {error}"
+        store.set("memory", offer)
+    elif offer := store.get("memory").decode():
+        machine, expected, path = offer.split()
+        descriptor, reason = open_file(path, expected) if machine == _machine() else (-1, "it is on another machine")
+        failure = reason and f"rank {rank} does not reach the memory of rank 0: {reason}"
     store.set(f"rank/{rank}", f"{os.getpid()} {failure}")
     processes, _, failures = zip(
         *(store.get(f"rank/{other}").decode().partition(" ") for other in range(size)), strict=True

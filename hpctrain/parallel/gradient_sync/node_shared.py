@@ -37,6 +37,8 @@ from hpctrain.parallel.weight_partition import NodeSlices
 
 T = TypeVar("T")
 
+_MARKS = 512  # number of buckets whose marks share one allocation, which takes at least a page for each rank
+
 
 class NodeSharedGradients(StatelessGradientSync):
     """Implements `GradientSync` for ranks on a single node.
@@ -115,6 +117,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
         super().__init__(group, slices)
         self._rounds = 0
         self._full: list[list[np.ndarray]] = []  # for each buffer, the last round in which each rank has filled it
+        self._marks: list[np.ndarray] = []  # the memory of the latest of these, for each rank
         self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS, POLL_SECONDS)
         self._channels = [group.nodes.channel_across() for _ in range(NUM_CHANNELS)]
         self._fence = Fence()
@@ -122,7 +125,10 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
 
     def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
         """Allocates memory of this rank that the others of the node can read."""
-        self._full.append(self._memory.per_rank(np.empty(0, np.int64), 1)[1])
+        place = len(self._full) % _MARKS
+        if not place:
+            _, self._marks = self._memory.per_rank(np.empty(0, np.int64), _MARKS)
+        self._full.append([marks[place : place + 1] for marks in self._marks])
         return super().allocate(like, length, places)
 
     def start(self, number: int) -> None:
