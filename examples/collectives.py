@@ -1,4 +1,4 @@
-"""Collectives on arrays, in any script: mpirun -n 3 python examples/collectives.py"""
+"""Collectives on arrays, in any script."""
 
 import numpy as np
 

@@ -1,6 +1,6 @@
 """Fine-tune a pretrained language model of transformers on a text.
 
-mpirun -n 4 python examples/finetune.py notes.txt --pipeline 2
+mpirun -n 4 python finetune.py notes.txt --pipeline 2
 """
 
 from argparse import ArgumentParser

@@ -1,4 +1,4 @@
-"""A model of your own for hpctrain: `model.factory=examples.own_model:network`."""
+"""A model of your own for hpctrain: `model.factory=own_model:network`."""
 
 from math import prod
 

@@ -11,6 +11,7 @@ from hpctrain.errors import InputError
 from hpctrain.version import __version__
 
 _COMMANDS = {
+    "new": "write a job file, a site profile or an example script to start from",
     "train": "train what a job file describes",
     "submit": "train as a Slurm job",
     "local": "start ranks of a program on this machine, without MPI",

@@ -41,13 +41,13 @@ def test_a_run_in_stages_shows_its_mesh_and_how_long_they_wait(launch: Callable,
 
 
 def test_the_commands_of_the_page_work(launch: Callable, repository: Path, tmp_path: Path) -> None:
-    (tmp_path / "jobs").symlink_to(repository / "jobs")
     page = (repository / "docs" / "howto" / "pipeline.md").read_text()
     commands = [line for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]
+    commands.remove(new := "hpctrain new job pipeline_gpt")
+    assert launch(*new.split(), cwd=tmp_path).returncode == 0
     assert len(commands) == 4
     for command in commands:
         short = SHORT_GPT if "pipeline_gpt" in command else SHORT
-        env = {"PYTHONPATH": str(repository)}
-        done = launch("sh", "-c", f"{command} {short}", cwd=tmp_path, env=env, timeout=120)
+        done = launch("sh", "-c", f"{command} {short}", cwd=tmp_path, timeout=120)
         assert done.returncode == 0, command
         assert re.search(r"^ *mesh:? .*pipeline", done.stdout, re.MULTILINE), command

@@ -1,7 +1,7 @@
 """README does what it says: its commands work as they are printed, and its two loops learn the same.
 
-Blocks that README marks `runnable` are run line by line, in their order, in a directory with the repository's
-`examples` and `jobs`, and with a table like the one that README speaks of. Three things make that quick: each training
+Blocks that README marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
+repository, only a table like the one that README speaks of. Three things make that quick: each training
 gets `training.max_steps=3` appended, `model.engine=numpy` as well unless it has a torch model of its own, and only the
 one that goes on, whose files are looked at, draws curves.
 """
@@ -26,10 +26,8 @@ def readme(repository: Path) -> str:
 
 
 @pytest.fixture
-def checkout(repository: Path, tmp_path: Path, readme: str) -> Path:
-    """What a person has who reads README: the repository, and files of his own."""
-    for name in ("examples", "jobs"):
-        (tmp_path / name).symlink_to(repository / name)
+def folder(tmp_path: Path, readme: str) -> Path:
+    """What a person has who reads README: files of their own."""
     (job,) = re.findall(r"```toml\n(.*?)```", readme, re.DOTALL)
     (tmp_path / "houses.toml").write_text(job)
     rows = [f"{rooms},{area},{1000 * area + 500 * rooms}.5" for rooms in range(1, 8) for area in range(30, 120, 7)]
@@ -50,8 +48,7 @@ def commands(readme: str) -> list[tuple[str, str]]:
     found = []
     for kind, text in RUNNABLE.findall(readme):
         if kind == "console":
-            command, _, output = text.removeprefix("$ ").partition("\n")
-            found.append((command, output))
+            found += re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", text, re.MULTILINE)
         else:
             found += [(line.partition("  #")[0].strip(), "") for line in text.splitlines()]
     return found
@@ -67,11 +64,10 @@ def loss(output: str) -> float:
     return float(number)
 
 
-def test_the_commands_work_as_printed(launch: Callable, repository: Path, checkout: Path, readme: str) -> None:
+def test_the_commands_work_as_printed(launch: Callable, repository: Path, folder: Path, readme: str) -> None:
     printed = []
     for command, output in commands(readme):
-        env = {"PYTHONPATH": str(repository)}
-        done = launch("sh", "-c", shortened(command), cwd=checkout, env=env, timeout=SECONDS)
+        done = launch("sh", "-c", shortened(command), cwd=folder, timeout=SECONDS)
         assert done.returncode == 0, command
         if "test loss" in output:  # other processors round otherwise
             assert loss(done.stdout) == pytest.approx(loss(output), rel=1e-3), command
@@ -79,7 +75,7 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, checko
             assert done.stdout == output, command
         printed.append(done.stdout)
     assert_the_first_screen_is_of_today(readme, next(output for output in printed if "  digits_cnn\n" in output))
-    assert_the_run_directory_is_documented(checkout / "runs" / "digits_cnn" / "latest", repository)
+    assert_the_run_directory_is_documented(folder / "runs" / "digits_cnn" / "latest", repository)
 
 
 def assert_the_first_screen_is_of_today(readme: str, printed: str) -> None:

@@ -1,0 +1,58 @@
+"""`hpctrain new` writes the packaged files, and never overwrites a user's."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from hpctrain.job.load import load_job
+from hpctrain.launch.slurm.site import load_site
+from hpctrain.new import KINDS, main
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(("kind", "folder"), [("job", "jobs"), ("site", "slurm/sites"), ("example", "examples")])
+def test_all_that_is_listed_can_be_written(kind, folder, repository, capsys):
+    originals = {path.name: path.read_bytes() for path in (repository / folder).iterdir() if path.is_file()}
+    assert main([kind]) == 0
+    listed = re.findall(r"^  (\w+)  +\S", capsys.readouterr().out, re.MULTILINE)
+    assert not list(Path().iterdir())
+    assert [main([kind, name]) for name in listed] == [0] * len(originals)
+    assert {path.name: path.read_bytes() for path in Path().iterdir()} == originals
+
+
+def test_written_files_are_accepted():
+    assert main(["job", "digits_mlp.toml"]) == main(["site", "gpu"]) == 0
+    assert load_job("digits_mlp.toml").model.kind == "mlp"
+    assert load_site("gpu.toml").gpus_per_node == 4
+
+
+def test_without_a_kind_all_kinds_are_listed(capsys):
+    assert main([]) == 0
+    assert re.findall(r"^hpctrain new (\w+) NAME", capsys.readouterr().out, re.MULTILINE) == list(KINDS)
+
+
+def test_an_edited_file_is_kept(capsys):
+    assert main(["job", "digits_cnn"]) == main(["job", "digits_cnn"]) == 0
+    Path("digits_cnn.toml").write_text("mine")
+    assert main(["job", "digits_cnn"]) == 2
+    assert "digits_cnn.toml exists and differs" in capsys.readouterr().err
+    assert Path("digits_cnn.toml").read_text() == "mine"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["job", "digit_cnn"], "did you mean digits_cnn?"),
+        (["site", "../sites/cpu"], "there is no site named '../sites/cpu'"),
+        (["jobs"], "invalid choice"),
+    ],
+)
+def test_unknown_names_are_refused(arguments, message, capsys):
+    assert main(arguments) == 2
+    assert message in capsys.readouterr().err
+    assert not list(Path().iterdir())
