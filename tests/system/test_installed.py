@@ -1,0 +1,169 @@
+"""The installed package works without the checkout: all other tests use an editable install, which hides missing files.
+
+The wheel is built from the sdist, and that from a copy of the files that git would give: what an earlier build left in
+the checkout would fill gaps too.
+"""
+
+import json
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from hpctrain.version import __version__
+
+pytestmark = pytest.mark.xdist_group("installed")
+
+SECONDS = 300.0  # for one command, on a very busy machine
+WITHOUT_CHECKOUT = {"PYTHONPATH": "", "LD_LIBRARY_PATH": ""}  # the Makefile points the latter to the MPI in .venv
+HOUSES = """\
+[data]
+source = "csv"
+path = "houses.csv"
+target = "price"
+normalize_targets = "standard"
+[model]
+kind = "mlp"
+engine = "numpy"
+"""
+
+
+def call(*command, cwd=None):
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, errors="replace", timeout=3 * SECONDS)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def source(repository, tmp_path_factory):
+    """A copy of the checkout without the files that git ignores."""
+    copy = tmp_path_factory.mktemp("source")
+    names = call("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=repository).split("\0")
+    for name in filter(None, names):
+        if (repository / name).exists():
+            (copy / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(repository / name, copy / name, follow_symlinks=False)
+    return copy
+
+
+@pytest.fixture(scope="module")
+def wheel(source, tmp_path_factory):
+    dist = tmp_path_factory.mktemp("dist")
+    call(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", dist, source)
+    (sdist,) = dist.glob("*.tar.gz")
+    with tarfile.open(sdist) as archive:
+        archive.extractall(dist, filter="data")
+    call(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", dist, dist / f"hpctrain-{__version__}")
+    (wheel,) = dist.glob("*.whl")
+    return wheel
+
+
+def install(requirement, folder, repository):
+    """A fresh virtual environment with that requirement and what it declares, and nothing else."""
+    venv.create(folder, symlinks=True)
+    pip = (sys.executable, "-m", "pip", "--python", folder / "bin" / "python")
+    call(*pip, "install", "--no-compile", "-c", repository / "constraints.txt", requirement, cwd=folder)
+    return folder
+
+
+@pytest.fixture(scope="module", params=["wheel", pytest.param("git", marks=pytest.mark.slow)])
+def installed(request, source, repository, tmp_path_factory):
+    """The environment, and the engine that its jobs use."""
+    folder = tmp_path_factory.mktemp("venv")
+    if request.param == "wheel":
+        return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder, repository), "numpy"
+    git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+    for arguments in (("init",), ("add", "--all"), ("commit", "--message", "All files")):
+        call(*git, *arguments, cwd=source)
+    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder, repository), "torch"
+
+
+@pytest.fixture
+def shell(installed, launch, tmp_path):
+    """Run a line of shell in that environment, in an empty folder; it must succeed. Returns its output."""
+
+    def shell(line, **env):
+        done = launch("sh", "-c", line, venv=installed[0], cwd=tmp_path, env=WITHOUT_CHECKOUT | env, timeout=SECONDS)
+        assert done.returncode == 0, line
+        assert "Traceback" not in done.stderr, line
+        return done.stdout
+
+    return shell
+
+
+@pytest.fixture
+def houses(tmp_path):
+    """A user's own table, and a job for it."""
+    generator = random.Random(0)
+    sizes = [(generator.randint(1, 7), generator.randint(30, 120)) for _ in range(600)]
+    rows = [f"{rooms},{area},{1000 * area + 5000 * rooms}.5" for rooms, area in sizes]
+    (tmp_path / "houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
+    (tmp_path / "houses.toml").write_text(HOUSES)
+
+
+def files_below(folder, prefix):
+    return {f"{prefix}/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def summary(run):
+    return json.loads((run / "summary.json").read_text())
+
+
+def test_the_wheel_has_the_files_of_the_checkout(wheel, source):
+    expected = files_below(source / "hpctrain", "hpctrain") | files_below(source / "examples", "hpctrain/examples")
+    with zipfile.ZipFile(wheel) as archive:
+        packed = {name: archive.read(name) for name in archive.namelist() if ".dist-info/" not in name}
+    assert packed.keys() == expected.keys()
+    assert [name for name in expected if packed[name] != expected[name]] == []
+
+
+def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
+    folder, engine = installed
+    assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(folder)
+
+    shell(f"mpirun -n 8 python -m hpctrain.train model.engine={engine}")
+    run = tmp_path / "runs" / "digits_cnn" / "latest"
+    assert (summary(run)["status"], summary(run)["world_size"]) == ("completed", 8)
+    assert summary(run)["final"]["test_accuracy"] > 0.97
+    assert (run / "curves.png").read_bytes().startswith(b"\x89PNG")
+
+    expected_output = {
+        "new job digits_mlp": "wrote digits_mlp.toml",
+        "new site cpu": "wrote cpu.toml",
+        "new example collectives": "wrote collectives.py",
+        "local -n 3 collectives.py": "mean 2.0",
+        "train houses.toml training.max_steps=3 run.curves=false": "completed",
+        "doctor": "Open MPI",
+        f"plan digits_mlp.toml model.engine={engine} --ranks 4": "memory",
+        "submit houses.toml --site cpu.toml --nodes 2 --ranks-per-node 8 --time 1:00:00 --dry-run": "#SBATCH --nodes=2",
+        "bench collectives --sizes 4,64 --repeats 3": "recursive_doubling",
+        "study houses.toml --ranks 1,2 --mode strong --steps 25 --repeats 1 --out study": "report.html",
+        f"watch --once {run}": "completed",
+        f"flight {run}": "rank",
+        f"checkpoint verify {run}": "whole",
+    }
+    commands = re.findall(r"^  (\w+)  ", shell("hpctrain --help"), re.MULTILINE)
+    assert {line.split()[0] for line in expected_output} == set(commands)
+    for line, expected in expected_output.items():
+        assert expected in shell(f"hpctrain {line}"), line
+    assert "<svg" in (tmp_path / "study" / "report.html").read_text()
+
+
+def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):
+    job = "houses.toml training.epochs=20 run.curves=false"
+    shell(f"mpirun -n 2 python -m hpctrain.train {job} run.dir=here")
+    with start_cluster(0) as cluster:
+        options = "--nodes 1 --ranks-per-node 2 --time 0:20:00 --follow"
+        shell(f"hpctrain submit {job} run.dir=queued {options}", SLURM_CONF=f"{cluster}/slurm.conf")
+    here, queued = summary(tmp_path / "here"), summary(tmp_path / "queued")
+    assert (queued["status"], queued["world_size"]) == ("completed", 2)
+    assert queued["weights_sha256"] == here["weights_sha256"]
+    predict = "import hpctrain, numpy; print(hpctrain.load_model('queued').predict(numpy.array([[3, 70]])).item())"
+    assert float(shell(f'python -c "{predict}"')) == pytest.approx(85_000, rel=0.03)
