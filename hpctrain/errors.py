@@ -4,6 +4,8 @@ The kind determines the exit code of the job. All of them are shown as a one-lin
 in hpctrain or in a user's model, and is shown with a traceback.
 """
 
+from errno import ENOMEM
+
 
 class HpctrainError(Exception):
     """Base class of all errors that hpctrain raises. The message is written for the user.
@@ -49,6 +51,10 @@ class EnvironmentProblem(InputError):
     """Something that the job needs is missing: a GPU, a package, or an MPI that matches the launcher."""
 
 
+class MemoryShortage(EnvironmentProblem):
+    """The model, a batch or the data do not fit into the memory that a rank has."""
+
+
 class CommunicationError(HpctrainError):
     """Ranks cannot reach each other, or called a collective with arrays that do not match."""
 
@@ -77,3 +83,11 @@ class Preempted(HpctrainError):
     """The job was asked to stop, has saved its state, and can be continued (EX_TEMPFAIL of sysexits.h)."""
 
     exit_code = 75
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether Python, NumPy, CuPy, torch or the system raised it because memory could not be allocated."""
+    if isinstance(error, RuntimeError):  # torch has a class only for the memory of a GPU
+        texts = ("can't allocate memory", "std::bad_alloc")
+        return type(error).__name__ == "OutOfMemoryError" or any(text in str(error) for text in texts)
+    return isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == ENOMEM)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 
 _SECONDS = {"s": 1.0, "ms": 1e-3, "µs": 1e-6}
-_DECIMAL = {"GB": 1e9, "MB": 1e6, "kB": 1e3}
+_DECIMAL = {"PB": 1e15, "TB": 1e12, "GB": 1e9, "MB": 1e6, "kB": 1e3}
 _BINARY = {"GiB": 2**30, "MiB": 2**20, "KiB": 2**10}
 FEWEST_NODE_HOURS = 0.01
 """Smaller values are shown in node-seconds."""
@@ -48,7 +48,7 @@ def rate(per_second: float) -> str:
 
 def size(num_bytes: float) -> str:
     """Bytes in decimal units: "412 MB", "3.14 GB"."""
-    unit = next((unit for unit, factor in _DECIMAL.items() if num_bytes >= factor), "")
+    unit = next((unit for unit, factor in _DECIMAL.items() if num_bytes >= 0.9995 * factor), "")
     return f"{num_bytes / _DECIMAL[unit]:.3g} {unit}" if unit else f"{num_bytes:.0f} bytes"
 
 

@@ -11,6 +11,7 @@ import shutil
 import sys
 from pathlib import Path
 
+from hpctrain.comm.available_memory import free_memory
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import Launcher
 
@@ -22,7 +23,6 @@ _LIBRARIES = {
 
 _MPICH_BYTES = 5_400_000  # shared memory that MPICH 5.0.2 uses in MPI_Init for each of 1 to 4 ranks
 _RANK_BYTES = 19_000_000  # the private memory of a Python that has imported NumPy and joined a world
-_FEW_RANKS = 16
 
 
 def belong_together(launcher: Launcher, library: str) -> bool:
@@ -103,14 +103,11 @@ def check_local_launch(launcher: Launcher, size: int) -> None:
             f"{launcher.name} has started {several} processes, and each of them would start {size} local ranks: "
             "use only one of the two (run.local_ranks=0, or one process)"
         )
-    if size > _FEW_RANKS:
-        from hpctrain.comm.shared_memory import free_memory  # imports NumPy
-
-        if size * _RANK_BYTES > (free := free_memory()):
-            raise EnvironmentProblem(
-                f"{size:,} local ranks need at least {size * _RANK_BYTES / 1e9:.3g} GB of memory, but "
-                f"{free / 1e9:.3g} GB are free: start fewer ranks (-n, run.local_ranks)"
-            )
+    if size * _RANK_BYTES > (free := free_memory()):
+        raise EnvironmentProblem(
+            f"{size:,} local ranks need at least {size * _RANK_BYTES / 1e9:.3g} GB of memory, but "
+            f"{free / 1e9:.3g} GB are free: start fewer ranks (-n, run.local_ranks)"
+        )
 
 
 def _way_out(launcher: Launcher, library: str) -> str:

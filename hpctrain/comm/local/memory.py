@@ -144,7 +144,9 @@ def create(size: int) -> int:
 def _no_memory(size: int, error: OSError) -> EnvironmentProblem:
     wanted = f"{_num_bytes(size) / 2**20:,.0f} MiB of address space for {size} local ranks to share"
     option = {errno.EFBIG: "-f", errno.EMFILE: "-n"}.get(error.errno or 0, "-v")
-    return EnvironmentProblem(f"cannot map {wanted} ({error}): start fewer ranks, or raise ulimit {option}")
+    return EnvironmentProblem(
+        f"cannot map {wanted} ({error}): start fewer ranks (-n, run.local_ranks), or raise ulimit {option}"
+    )
 
 
 def _num_bytes(size: int) -> int:

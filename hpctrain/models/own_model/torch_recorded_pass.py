@@ -13,10 +13,9 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.arrays.library import library_of
-from hpctrain.errors import ModelError
+from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.models.own_model.torch_pytree import each_tensor, tensors_in
 from hpctrain.models.own_model.torch_snapshot import unchanged
-from hpctrain.models.own_model.torch_stage_checks import is_out_of_memory
 
 
 @dataclass

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.models.layers.torch_dropout import key_dropout
 from hpctrain.models.own_model.torch_pytree import tensors_in
 from hpctrain.models.own_model.torch_snapshot import unchanged
@@ -136,11 +136,6 @@ def tolerating_errors() -> Iterator[None]:
     except Exception as error:
         if is_out_of_memory(error):
             raise
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether torch raised it for a tensor that does not fit into memory."""
-    return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or "can't allocate memory" in str(error)
 
 
 def _watch(module: torch.nn.Module, has_drawn: Callable[[Any], None]) -> list[RemovableHandle]:
