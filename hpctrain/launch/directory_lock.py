@@ -1,9 +1,11 @@
 """Directory lock: one job at a time writes into a run or study directory.
 
-The lock is a `flock` on DIR/.lock. The system releases it when the process ends in any way, so a killed job leaves no
-stale lock; NFS, Lustre and GPFS enforce it across the nodes of a cluster. The content of the file names the owner for
-error messages. It also serves one special case: the lock of a lost node may persist on the server, and must not stop
-the same Slurm job when it restarts. On file systems without locks the directory is not locked.
+A job holds two locks on DIR/.lock, which the system releases when the process ends in any way: a record lock (`fcntl`),
+which reaches other nodes on more file systems, and a `flock`, the only one that other releases take and see.
+
+Some file systems have no locks, or keep them within a node, and no call tells which. So the file names its owner, who
+counts up a heartbeat in it: a job that gets the locks from an owner on another host first waits for that to stop.
+`docs/decisions/directory_lock.md` has the file systems.
 """
 
 from __future__ import annotations
@@ -14,9 +16,13 @@ import fcntl
 import json
 import os
 import platform
+import signal
+import struct
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +32,21 @@ from hpctrain.launch.environment import slurm_job_id, slurm_restarts
 LOCK = ".lock"
 SECONDS_FOR_THE_DYING = 5.0
 """Time to wait for the ranks of a killed job, which hold the lock until they have ended."""
+HEARTBEAT_SECONDS = 3.0
+NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, 524)
+"""Answers of a file system that lacks a kind of lock. 524 is the kernel's ENOTSUPP, which Cray's DVS passes on."""
+
+_MISSED_BEATS = 3  # of an owner that counts as dead
+_STALE_SECONDS = 300.0  # an older file has no living owner, even if the clocks of hosts differ
+_F_OFD_SETLK = 37  # Linux; a Python that was built with old headers, as conda-forge's, lacks the name
+
+
+class _Lock(Enum):
+    """The result of an attempt to lock."""
+
+    HELD = auto()
+    BUSY = auto()
+    UNSUPPORTED = auto()
 
 
 @contextlib.contextmanager
@@ -36,40 +57,129 @@ def hold(directory: Path, instead: str) -> Iterator[None]:
     directory is not writable.
     """
     path = directory / LOCK
-    try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
-    except OSError as error:
-        raise EnvironmentProblem(f"{path} cannot be written: {error.strerror}") from None
-    with os.fdopen(descriptor, "r+") as file:
-        if not _lock(descriptor):
-            holder = _holder(path)
-            if not _is_this_job_before(holder):
-                raise InputError(
-                    f"{directory} is in use by another job{_in_words(holder)}: {instead}. If that job and its node no "
-                    f"longer exist, remove {path}"
-                )
-        file.truncate()
-        json.dump(_this_process(), file)
-        file.flush()
+    with contextlib.ExitStack() as stack:
+        with _writing(path):
+            descriptor, is_new = _open(path)
+        stack.callback(os.close, descriptor)
+        lock = _lock(descriptor, path)
+        holder = _holder(path)
+        if not _is_this_job_before(holder) and (lock is _Lock.BUSY or (not is_new and _is_alive(holder, lock, path))):
+            raise InputError(
+                f"{directory} is in use by another job{_in_words(_holder(path))}: {instead}. If that job and its node "
+                f"no longer exist, remove {path}"
+            )
+        owner = _this_process()
+        with _writing(path):
+            _write(descriptor, owner)
+        stack.enter_context(_heartbeat(descriptor, owner))
         yield
 
 
-def _lock(descriptor: int) -> bool:
-    """Acquire the lock; also True on a file system without locks."""
+@contextlib.contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise EnvironmentProblem(f"{path} cannot be written: {error.strerror}") from None
+
+
+def _open(path: Path) -> tuple[int, bool]:
+    """The descriptor, and whether this call made the file: of jobs that start together only one does."""
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666), True
+    except FileExistsError:
+        return os.open(path, os.O_RDWR | os.O_CREAT, 0o666), False
+
+
+def _lock(descriptor: int, path: Path) -> _Lock:
     deadline = time.monotonic() + SECONDS_FOR_THE_DYING
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() > deadline:
-                return False
+    try:
+        while (lock := _lock_both(descriptor)) is _Lock.BUSY and time.monotonic() < deadline:
             time.sleep(0.1)
-        except OSError as error:
-            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
-                raise EnvironmentProblem(f"a directory cannot be locked: {error.strerror}") from None
-            return True
-        else:
-            return True
+    except OSError as error:
+        raise EnvironmentProblem(f"{path} cannot be locked: {error.strerror}") from None
+    return lock
+
+
+def _lock_both(descriptor: int) -> _Lock:
+    """Take each kind of lock that the file system has, or none."""
+    # The lock of an open file description (OFD): an ordinary one would end when this process reads the file by name.
+    whole_file = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+    flock = _attempt(lambda: fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB))
+    if flock is _Lock.BUSY:
+        return flock
+    record = _attempt(lambda: fcntl.fcntl(descriptor, _F_OFD_SETLK, whole_file))
+    if record is _Lock.BUSY and flock is _Lock.HELD:
+        # Where a flock is a record lock, as on NFS, our own may be in the way. Then one of the two is enough.
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        return _attempt(lambda: fcntl.fcntl(descriptor, _F_OFD_SETLK, whole_file))
+    return flock if record is _Lock.UNSUPPORTED else record
+
+
+def _attempt(lock: Callable[[], object]) -> _Lock:
+    try:
+        lock()
+    except OSError as error:
+        if error.errno in (errno.EAGAIN, errno.EACCES):
+            return _Lock.BUSY
+        if error.errno in NO_LOCKS:
+            return _Lock.UNSUPPORTED
+        raise
+    return _Lock.HELD
+
+
+def _is_alive(holder: dict[str, Any], lock: _Lock, path: Path) -> bool:
+    """Whether the heartbeat of an owner goes on, although no lock has kept this job out. May take some seconds."""
+    is_here = holder.get("host") == platform.node()
+    if is_here and (lock is _Lock.HELD or holder.get("pid") == os.getpid()):
+        return False
+    with contextlib.suppress(OSError):
+        if time.time() - path.stat().st_mtime > _STALE_SECONDS:
+            return False
+    if holder and "heartbeat" not in holder:
+        return False
+    # The file is empty while the job that has made it is about to write.
+    deadline = time.monotonic() + HEARTBEAT_SECONDS * (_MISSED_BEATS if holder else 0.5)
+    while time.monotonic() < deadline:
+        time.sleep(HEARTBEAT_SECONDS / 10)
+        if (now := _holder(path)) and now != holder:
+            return "heartbeat" in now
+    return False
+
+
+@contextlib.contextmanager
+def _heartbeat(descriptor: int, owner: dict[str, Any]) -> Iterator[None]:
+    """Count up the heartbeat in the file, in a thread; at the end remove it, so that the next job need not wait."""
+    ended, process = threading.Event(), os.getpid()
+
+    def beat() -> None:
+        while not ended.wait(HEARTBEAT_SECONDS):
+            owner["heartbeat"] += 1
+            with contextlib.suppress(OSError):  # the job's own files will report a failing file system
+                _write(descriptor, owner)
+
+    thread = threading.Thread(target=beat, name="hpctrain directory lock", daemon=True)
+    # The thread inherits the mask: a signal that the main thread blocks for a while must not arrive through it.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    try:
+        yield
+    finally:
+        if process == os.getpid():  # and not a process that was forked from it
+            ended.set()
+            thread.join()
+            del owner["heartbeat"]
+            with contextlib.suppress(OSError):
+                _write(descriptor, owner)
+
+
+def _write(descriptor: int, owner: dict[str, Any]) -> None:
+    os.ftruncate(descriptor, os.pwrite(descriptor, json.dumps(owner).encode(), 0))
+    with contextlib.suppress(OSError):
+        os.fsync(descriptor)  # NFS would keep it on this host for half a minute
 
 
 def _this_process() -> dict[str, Any]:
@@ -79,6 +189,7 @@ def _this_process() -> dict[str, Any]:
         "since": datetime.now().astimezone().isoformat(timespec="seconds"),
         "slurm_job": slurm_job_id(),
         "slurm_restarts": slurm_restarts(),
+        "heartbeat": 0,
     }
 
 

@@ -18,6 +18,8 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from hpctrain.launch.directory_lock import NO_LOCKS
+
 
 class Copy:
     """A copy that this process has locked, until `release`.
@@ -72,7 +74,11 @@ class NodeCache:
         """
         self._open()
         path, new = self.folder / name, Path(tempfile.mkdtemp(prefix=f"{name}.", suffix=".new", dir=self.folder))
-        descriptor = _lock(new, fcntl.LOCK_SH)
+        try:
+            descriptor = _lock(new, fcntl.LOCK_SH)
+        except OSError:
+            new.rmdir()
+            raise
         if descriptor is None:
             raise OSError(f"{new} was removed by another job")
         try:
@@ -121,6 +127,12 @@ def _lock(path: Path, kind: int) -> int | None:
         locked = os.path.samestat(os.fstat(descriptor), os.stat(path))  # it may have been removed between the two
     except (BlockingIOError, FileNotFoundError):
         return None
+    except OSError as error:
+        if error.errno not in NO_LOCKS:
+            raise
+        raise OSError(
+            f"the file system of {path.parent} has no locks, which copies need: set run.stage_dir to a local disk"
+        ) from None
     finally:
         if not locked:
             os.close(descriptor)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import subprocess
 import sys
 from pathlib import Path
@@ -124,3 +125,14 @@ def test_a_link_in_place_of_the_folder_is_refused(cache: NodeCache, tmp_path: Pa
     cache.folder.symlink_to(tmp_path / "elsewhere")
     with pytest.raises(OSError, match="others may write there"):
         cache.acquire("data-1")
+
+
+def test_a_file_system_without_locks_is_named_and_left_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def as_dvs(descriptor: int, kind: int) -> None:
+        raise OSError(524, "Unknown error 524")
+
+    monkeypatch.setattr(fcntl, "flock", as_dvs)
+    cache = NodeCache(tmp_path)
+    with pytest.raises(OSError, match=r"has no locks, which copies need: set run\.stage_dir to a local disk"):
+        cache.make("data-1", lambda folder: None)
+    assert not list(cache.folder.iterdir())
