@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 
 from hpctrain.comm.local.exit_status import UNKNOWN_EXIT_CODE, has_ended
-from hpctrain.comm.system_calls import memfd_create, pidfd_open
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.system_calls import memfd_create, pidfd_open
 
 CONTEXTS = 1024
 """Maximum number of groups of a rank at the same time."""

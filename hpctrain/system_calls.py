@@ -49,23 +49,24 @@ def pidfd_open(pid: int) -> int:
 
 
 class FileMapping:
-    """A part of a file, mapped for reading and writing until this object is deleted. It holds no descriptor.
+    """A part of a file, mapped until this object is deleted. It holds no descriptor.
 
     `np.asarray(mapping)` is a 1-D uint8 array over it, which keeps it alive.
     """
 
     _address = 0
 
-    def __init__(self, descriptor: int, num_bytes: int, flags: int, offset: int = 0) -> None:
+    def __init__(self, descriptor: int, num_bytes: int, flags: int, offset: int = 0, read_only: bool = False) -> None:
         """`num_bytes` is more than 0, `offset` a multiple of the page size, `flags` as for mmap(2). Raises OSError."""
         if offset + num_bytes > os.fstat(descriptor).st_size:  # reading behind the end would be a bus error
             raise OSError(errno.EINVAL, "The file is too short")
-        address = _LIBC.mmap(None, num_bytes, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, offset)
+        access = mmap.PROT_READ if read_only else mmap.PROT_READ | mmap.PROT_WRITE
+        address = _LIBC.mmap(None, num_bytes, access, flags, descriptor, offset)
         if address == _MAP_FAILED:
             raise _last_error()
         self._munmap = _LIBC.munmap  # the module may be cleared first when Python ends
         self._address, self._num_bytes = address, num_bytes
-        self.__array_interface__ = {"version": 3, "data": (address, False), "shape": (num_bytes,), "typestr": "|u1"}
+        self.__array_interface__ = {"version": 3, "data": (address, read_only), "shape": (num_bytes,), "typestr": "|u1"}
 
     def madvise(self, advice: int, start: int, num_bytes: int) -> None:
         """madvise(2) for bytes of this mapping; `start` is a multiple of the page size. Raises OSError."""

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain.comm import system_calls
-from hpctrain.comm.system_calls import FileMapping, memfd_create
+from hpctrain import system_calls
+from hpctrain.system_calls import FileMapping, memfd_create
 
 
 @pytest.fixture
