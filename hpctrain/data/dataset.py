@@ -143,7 +143,7 @@ class WithClasses:
     def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Inputs (n, size + num_classes), and the class numbers."""
         inputs, targets = self.reader.read(ids)
-        classes = np.eye(self.num_classes, dtype=inputs.dtype)[targets]
+        classes = (targets[:, None] == np.arange(self.num_classes)).astype(inputs.dtype)
         return np.concatenate([inputs.reshape(len(inputs), prod(inputs.shape[1:])), classes], axis=1), targets
 
 

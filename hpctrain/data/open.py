@@ -10,6 +10,7 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
 from hpctrain.data.fingerprint import fingerprint
 from hpctrain.data.order import Indices
@@ -17,13 +18,13 @@ from hpctrain.data.preparation_file import to_arrays
 from hpctrain.data.share import Partition, Share
 from hpctrain.data.sources.categories import with_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
-from hpctrain.data.sources.csv_cells import is_missing
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.data.statistics import Moments, merge_all
 from hpctrain.data.survey import Survey, merge_surveys, moments, survey, target_moments
-from hpctrain.data.targets import Targets, spellings
+from hpctrain.data.target_notes import notes_on_targets
+from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform, fitted_shape, per
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import Gather, RankGroup
@@ -38,16 +39,6 @@ if TYPE_CHECKING:
 
 PREPARED_BYTES = 256 * 2**20
 """Data up to this size after preparation are prepared completely by every rank and kept in memory."""
-MANY_CLASSES = 1000
-"""From this number of different integer targets on, a note says that they may be values."""
-SOME_CLASSES = 20
-"""The same limit if there are not many more samples than classes."""
-FEW_VALUES = 10
-"""Up to this number of different real targets that are all integers, a note says that they may be classes."""
-FIRST_TARGETS = 1000
-"""Number of targets checked for notes on the values to predict."""
-FAR_FROM_ONE = 100
-"""Values larger or smaller than 1 by this factor slow down training."""
 
 
 @dataclass(frozen=True)
@@ -105,16 +96,18 @@ def open_data(
     """
     ranks, dtype = RankGroup(rank, size, gather), np.dtype(dtype)
     of_classes = loss == "cross_entropy"
-    main, *tests = parts = _look_through(settings, _open(settings, ranks, for_images), ranks, of_classes)
+    main, *tests = parts = _look_through(settings, _open(settings, ranks, for_images, loss), ranks, of_classes)
     if tests:
         train_rows, test_rows = main.kept, tests[0].kept
     else:
         train_rows, test_rows = main.share.source.split(main.kept, settings.test_fraction, settings.split_seed)
     _check_shapes(parts)
     is_normalized = settings.normalize_targets == "standard"
-    targets = _targets(parts, dtype, loss == "mse" or is_normalized)
+    targets = _targets(parts, dtype, loss == "mse" or is_normalized, ranks)
     uses_targets = loss != "reconstruction"
-    notes = ranks.each(lambda: _notes_on_targets(main, train_rows, targets, settings, loss) if uses_targets else [])
+    num_samples = sum(len(part.kept) for part in parts)
+    describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, loss, is_normalized)
+    notes = ranks.each(describe) if uses_targets else []
     if is_normalized and uses_targets:
         found = ranks.collect(lambda: target_moments(main.share, train_rows, targets))
         targets = targets.normalized(merge_all(found, found[0].mean.shape))
@@ -126,30 +119,34 @@ def open_data(
     stored = source.stored if isinstance(source, ChannelsFirst) else source.input_shape
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
-    summary, report = _summary(main, train_set, test_set), (*_report(parts), *notes)
+    summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
     return OpenedData(train_set, test_set, summary, report, arrays, fingerprint(main.share, train_rows, prepare, ranks))
 
 
-def sample_shape(settings: Data, *, for_images: bool = False) -> tuple[int, ...]:
+def sample_shape(settings: Data, *, for_images: bool = False, loss: str = "auto") -> tuple[int, ...]:
     """The shape of one sample, from the beginnings of the files.
 
     Any process, alone; raises the same errors as `open_data`.
 
     Categories are searched in the complete files.
     """
-    source, *_ = _open(settings, RankGroup(0, 1, lambda value: [value]), for_images)
+    source, *_ = _open(settings, RankGroup(0, 1, lambda value: [value]), for_images, loss)
     return _shape(settings, source)
 
 
-def has_test_data(settings: Data) -> bool:
+def has_test_data(settings: Data, *, loss: str = "auto") -> bool:
     """Whether there is test data. Reads only file headers. Any process; raises the same errors as `open_data`."""
     if settings.test_path or settings.test_fraction:
         return True
-    return open_source(settings.source, _options(settings)).has_test_data
+    return open_source(settings.source, _options(settings, loss)).has_test_data
 
 
-def _options(settings: Data) -> SourceOptions:
+def _options(settings: Data, loss: str) -> SourceOptions:
     """The options of the source of training samples."""
+    if settings.labelled is False and (loss != "reconstruction" or settings.target):
+        reason = f'data.target is "{settings.target}"' if settings.target else "the model needs targets"
+        raise DataError(f"data.labelled is false, but {reason}: omit it")
+    are_read = loss != "reconstruction" or settings.labelled is True
     return SourceOptions(
         settings.path,
         features=tuple(settings.features),
@@ -159,16 +156,20 @@ def _options(settings: Data) -> SourceOptions:
         delimiter=settings.delimiter,
         header=settings.header,
         grid=tuple(settings.grid),
+        targets="read" if are_read else "ignored" if settings.labelled else "absent",
+        num_inputs=math.prod(settings.shape) if settings.shape else 0,
+        netcdf=settings.netcdf,
     )
 
 
-def _open(settings: Data, ranks: RankGroup, for_images: bool) -> list[Source]:
+def _open(settings: Data, ranks: RankGroup, for_images: bool, loss: str) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
-    options = _options(settings)
+    options = _options(settings, loss)
     sources = [ranks.each(lambda: open_source(settings.source, options))]
-    categories = (*options.categories, *sources[0].words)
+    categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):
         features, target = sources[0].columns or (options.features, options.target)
+        target = target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
         sources.append(ranks.each(lambda: open_source(settings.source, test_options)))
     for source in sources:
@@ -296,8 +297,8 @@ def _fill(seen: Moments, share: Share) -> np.ndarray:
     return seen.mean
 
 
-def _targets(parts: list[_Part], dtype: np.dtype, regression: bool) -> Targets:
-    """The encoding of training and test targets."""
+def _targets(parts: list[_Part], dtype: np.dtype, regression: bool, ranks: RankGroup) -> Targets:
+    """The encoding of training and test targets. All ranks."""
     found = merge_surveys(part.found for part in parts).targets
     if regression:
         found = found.as_values()
@@ -305,52 +306,23 @@ def _targets(parts: list[_Part], dtype: np.dtype, regression: bool) -> Targets:
     outputs = {math.prod(part.share.read_targets(nothing).shape[1:]) for part in parts}
     if found.has_reals and len(outputs) > 1:
         raise DataError(f"training and test targets differ in their number of values: {sorted(outputs)}")
-    return found.targets(outputs.pop(), dtype, parts[0].share.source.name)
+    word = found.misfit
+    return found.targets(outputs.pop(), dtype, _where(word, parts, ranks) if word else parts[0].share.source.name)
 
 
-def _notes_on_targets(main: _Part, train_rows: Indices, targets: Targets, settings: Data, loss: str) -> list[str]:
-    """Notes on targets that may be interpreted wrongly, based on the first targets of this rank."""
-    name, share = main.share.source.name, main.share
-    if targets.classes is not None:
-        if targets.outputs == 1:
-            return [f'{name}: all targets are "{targets.classes[0]}": there is nothing to learn']
-        most = min(MANY_CLASSES, max(len(train_rows) // 2, SOME_CLASSES))
-        if targets.classes.dtype.kind == "i" and targets.outputs > most and not share.source.is_tokens:
-            return [
-                f"{targets.outputs:,} different whole numbers as targets, used as classes; for a "
-                "regression set training.loss=mse"
-            ]
-        words = targets.classes.tolist() if targets.classes.dtype.kind == "U" else []
-        alike, gaps = spellings(words), [f'"{word}"' for word in words if is_missing(word)]
-        notes = [f"{name}: these classes may be the same, with different spelling: {alike}"] if alike else []
-        if gaps:
-            notes.append(
-                f"{name}: a class is called {' and '.join(gaps)}: if this marks missing labels, leave them empty"
-            )
-        return notes
-    first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:FIRST_TARGETS]
-    values = replace(targets, dtype=np.dtype(np.float64)).encode(share.read_targets(first))
-    distinct = np.unique(values)
-    notes = []
-    is_few = targets.outputs == 1 and 1 < len(distinct) <= FEW_VALUES < len(values)
-    if loss == "auto" and is_few and not (distinct % 1).any():
-        shown = ", ".join(f"{value:g}" for value in distinct)
-        notes.append(f"{name}: targets are real numbers ({shown}); for classes set training.loss=cross_entropy")
-    is_one_hot = (
-        targets.outputs > 1 and len(values) > 0 and np.isin(values, (0, 1)).all() and (values.sum(1) == 1).all()
-    )
-    if loss == "auto" and is_one_hot:
-        notes.append(
-            f"{name}: each target is a single 1 among {targets.outputs} numbers, used as values; if these are classes "
-            "(one-hot), save their numbers: targets.argmax(1)"
-        )
-    size = float(np.sqrt(np.square(values).mean())) if len(values) else 0.0
-    if settings.normalize_targets == "none" and size and not 1 / FAR_FROM_ONE <= size <= FAR_FROM_ONE:
-        notes.append(
-            f"{name}: values to predict are about {size:.1g}, but a model initially predicts numbers near 1: it learns "
-            "faster with data.normalize_targets=standard"
-        )
-    return notes
+def _where(word: str, parts: list[_Part], ranks: RankGroup) -> str:
+    """The place of the first sample with this target. All ranks."""
+
+    def first_row(share: Share) -> list[int]:
+        for rows in share.chunks(share.rows):
+            if (is_word := share.read_targets(rows).astype(np.str_).reshape(len(rows), -1)[:, 0] == word).any():
+                return [int(rows[is_word.argmax()])]
+        return []
+
+    for part in parts:
+        if rows := [row for found in ranks.collect(partial(first_row, part.share)) for row in found]:
+            return part.share.source.where(min(rows), TARGET)
+    return parts[0].share.source.name
 
 
 def _dataset(share: Share, rows: Indices, prepare: Preparation) -> Dataset:
@@ -368,8 +340,10 @@ def _dataset(share: Share, rows: Indices, prepare: Preparation) -> Dataset:
     return dataset(PreparedReader.of(share, rows, None, prepare), None)
 
 
-def _summary(main: _Part, train: Dataset, test: Dataset | None) -> str:
+def _summary(main: _Part, train: Dataset, test: Dataset | None, uses_targets: bool) -> str:
     samples = f"{len(train):,} training and {0 if test is None else len(test):,} test samples"
+    if not uses_targets:
+        return f"{main.share.source.name}: {samples} of {math.prod(train.sample_shape):,} values to reconstruct"
     kind = (
         f"{train.num_outputs} value{'s' if train.num_outputs > 1 else ''} to predict"
         if train.num_classes is None

@@ -63,6 +63,12 @@ class TargetSurvey:
         """Whether some label is not a number, and none is a real number: then all of them are words, also "inf"."""
         return not self.has_reals and bool(_words(self.labels))
 
+    @property
+    def misfit(self) -> str:
+        """A word because of which `targets` refuses; empty if there is none."""
+        words = _words(self.labels)
+        return words[0] if words and (self.has_reals or all(map(is_formatted_number, words))) else ""
+
     def merge(self, other: TargetSurvey) -> TargetSurvey:
         """The survey of the targets of both."""
         parts = [survey.labels for survey in (self, other) if len(survey.labels)]

@@ -25,7 +25,7 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
     mesh = Plan.fit(job.parallel, world_size, [rank * num_nodes // world_size for rank in range(world_size)])
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
-    shape = sample_shape(job.data, for_images=job.sees_images)
+    shape = sample_shape(job.data, for_images=job.sees_images, loss=job.loss)
     check_sequences(job, shape)
     if not job.model.factory:
         degrees = {axis: mesh.axes[axis] for axis in ("tensor", "domain", "experts")}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from math import prod
@@ -20,6 +20,7 @@ from hpctrain.data.preparation_file import from_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
+from hpctrain.data.sources.names import shown
 from hpctrain.errors import InputError
 from hpctrain.job.settings import Job
 from hpctrain.models.build import build_nn, build_torch
@@ -111,7 +112,7 @@ class TrainedModel:
         table = _named_columns(samples) if self.features else None
         raw = as_numbers("samples", samples if table is None else self._columns(table))
         if not raw.ndim or not _is_joined(raw.shape[1:], shape):
-            names = f": {', '.join(self.features)}" if self.features else ""
+            names = f": {shown(self.features)}" if self.features else ""
             raise InputError(
                 f"the samples have shape {raw.shape}, but the model needs (n, {', '.join(map(str, shape))}){names}"
             )
@@ -132,6 +133,8 @@ class TrainedModel:
     def _columns(self, table: Mapping[str, Any]) -> np.ndarray:
         """(n, features) of 0 and 1 for features that are words of a column."""
         found = {name: as_numbers(f'column "{name}"', table[name]) for name in self.features if name in table}
+        for column in {name.removesuffix("[0]") for name in self.features if name not in found} & {*table}:
+            found.update(_numbers_of_lists(column, table[column], self.features))
         words: dict[str, list[str]] = {}
         for name in self.features:
             if name not in found:
@@ -147,7 +150,7 @@ class TrainedModel:
         for end in range(1, len(parts)):
             if (column := "=".join(parts[:end])) in table:
                 return column
-        raise InputError(f'missing column "{parts[0]}"; the model needs {", ".join(self.features)}')
+        raise InputError(f'missing column "{parts[0].removesuffix("[0]")}"; the model needs {shown(self.features)}')
 
 
 def load_model(run: str | Path = "") -> TrainedModel:
@@ -199,6 +202,20 @@ def _named_columns(samples: Any) -> dict[str, Any] | None:
     names = getattr(samples, "column_names", None) or getattr(samples, "columns", None)  # of Arrow, of polars
     names = names or getattr(getattr(samples, "dtype", None), "names", None)
     return {name: np.asarray(samples[name]) for name in names} if names else None
+
+
+def _numbers_of_lists(column: str, lists: Any, features: Sequence[str]) -> dict[str, np.ndarray]:
+    """The features "column[0]", "column[1]", ... of a column of lists, which may be nested."""
+
+    def flat(value: Any) -> list[Any]:
+        value = value.as_py() if hasattr(value, "as_py") else value
+        return [number for item in value for number in flat(item)] if isinstance(value, list | np.ndarray) else [value]
+
+    names = [name for name in features if name.startswith(f"{column}[") and name[len(column) + 1 : -1].isdecimal()]
+    rows = [flat(row) for row in lists]
+    if others := {*map(len, rows)} - {len(names)}:
+        raise InputError(f'column "{column}" has a list of {min(others):,} values, but the model needs {len(names):,}')
+    return dict(zip(names, as_numbers(f'column "{column}"', rows).reshape(len(rows), len(names)).T, strict=True))
 
 
 def _is_joined(given: tuple[int, ...], shape: tuple[int, ...]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Literal, Protocol
@@ -12,13 +12,14 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.files import Place, reading
-from hpctrain.data.sources.names import choose_columns, usual_target
+from hpctrain.data.sources.files import Place, mapped, reading
+from hpctrain.data.sources.names import Names, Selection, choose_columns, choose_target, shown, usual_target
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Role, Source, SourceOptions
+from hpctrain.data.sources.source import Role, Source, SourceOptions, no_targets
 from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
+_FEW_ARRAYS = 12
 
 
 class RowArray(Protocol):
@@ -44,9 +45,7 @@ class RemoteRows:
         self.shape, self.dtype = shape, dtype
         self._path, self._offset = path, offset
         self._row_bytes = math.prod(shape[1:]) * dtype.itemsize
-        expected, found = offset + shape[0] * self._row_bytes, path.num_bytes()
-        if expected > found:
-            raise ValueError(f"its header specifies {expected:,} bytes, but it has {found:,}")
+        _check_length(offset + shape[0] * self._row_bytes, path.num_bytes())
 
     def __getitem__(self, rows: Indices) -> np.ndarray:
         """The rows with these numbers, in this order. Raises DataError."""
@@ -56,7 +55,12 @@ class RemoteRows:
 
 
 def rows_at(
-    path: Place, offset: int, shape: tuple[int, ...], dtype: np.dtype, order: Literal["F", "C"] = "C"
+    path: Place,
+    offset: int,
+    shape: tuple[int, ...],
+    dtype: np.dtype,
+    order: Literal["F", "C"] = "C",
+    map_file: Callable[[Place], np.ndarray] = mapped,
 ) -> np.ndarray | RemoteRows:
     """The array whose values begin at `offset` of a file: mapped read-only, or read by rows from a URL.
 
@@ -65,10 +69,17 @@ def rows_at(
     if 0 in shape:  # nothing to map
         return np.empty(shape, dtype)
     if not isinstance(path, RemotePath):
-        return np.asarray(np.memmap(path, dtype=dtype, mode="r", offset=offset, shape=shape, order=order))
+        content = map_file(path)
+        _check_length(offset + math.prod(shape) * dtype.itemsize, len(content))
+        return np.ndarray(shape, dtype, content, offset, order=order)
     if order == "F":
         raise ValueError("it is stored in column order, but rows are read: save np.ascontiguousarray of it")
     return RemoteRows(path, offset, shape, dtype)
+
+
+def _check_length(expected: int, found: int) -> None:
+    if expected > found:
+        raise ValueError(f"its header specifies {expected:,} bytes, but it has {found:,}")
 
 
 class ArraySource(Source):
@@ -81,25 +92,28 @@ class ArraySource(Source):
         self,
         where: Place,
         features: Mapping[str, RowArray],
-        target: tuple[str, RowArray],
+        target: tuple[str, RowArray] | None,
         notes: tuple[str, ...] = (),
         *,
         has_test_data: bool = False,
     ) -> None:
         self.name = str(where)
+        if not features:
+            raise DataError(f"{where} has no columns of words: data.categories only works with CSV and Parquet")
         self.notes = notes
         self.has_test_data = has_test_data
         self._features = dict(features)
-        self._target_name, self._target = target
+        self._target_name = target[0] if target else ""
+        self._target: RowArray | None = target[1] if target else None
         self._check()
         shapes = [rows.shape[1:] for rows in self._features.values()]
         self._widths = [int(np.prod(shape)) for shape in shapes]
         self.input_shape = shapes[0] if len(shapes) == 1 and shapes[0] else (sum(self._widths),)
-        arrays = [*self._features.values(), self._target]
-        self.has_gaps = any(rows.dtype.kind in "fUS" for rows in arrays)
+        arrays = self._arrays().values()
+        self.has_gaps = any(rows.dtype.kind in "fUS" or getattr(rows, "has_gaps", False) for rows in arrays)
 
     def __len__(self) -> int:
-        return self._target.shape[0]
+        return next(iter(self._features.values())).shape[0]
 
     def part(self, rows: range, targets: bool) -> ArraySource | None:
         """For a single mapped array of images: a view of it."""
@@ -136,6 +150,8 @@ class ArraySource(Source):
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Targets at these rows."""
+        if self._target is None:
+            return no_targets(rows)
         targets = np.asarray(self._target[rows])
         if targets.dtype.kind == "S":
             with reading(f'{self.name}: the text of array "{self._target_name}"'):
@@ -151,15 +167,19 @@ class ArraySource(Source):
         number = int(np.searchsorted(np.cumsum(self._widths), position, side="right"))
         return f'array "{list(self._features)[number]}"'
 
+    def _arrays(self) -> dict[str, RowArray]:
+        return self._features if self._target is None else {**self._features, self._target_name: self._target}
+
     def _check(self) -> None:
         """Raise DataError if arrays do not fit together, or are not numeric."""
-        for name, rows in [*self._features.items(), (self._target_name, self._target)]:
+        for name, rows in self._arrays().items():
             if not rows.shape:
                 raise DataError(f'{self.name}: "{name}" is a single value, but must have one row for each sample')
-        lengths = {name: rows.shape[0] for name, rows in self._features.items()}
-        lengths[self._target_name] = self._target.shape[0]
+        lengths = {name: rows.shape[0] for name, rows in self._arrays().items()}
         if len(set(lengths.values())) > 1:
-            found = ", ".join(f"{name} {length:,}" for name, length in lengths.items())
+            one_of_each = {length: name for name, length in reversed(lengths.items())}
+            examples = lengths if len(lengths) < _FEW_ARRAYS else {name: size for size, name in one_of_each.items()}
+            found = shown([f"{name} {length:,}" for name, length in examples.items()])
             raise DataError(
                 f"{self.name}: the arrays differ in their numbers of samples ({found}); select matching arrays with "
                 "data.features and data.target"
@@ -167,6 +187,8 @@ class ArraySource(Source):
         for name, rows in self._features.items():
             if rows.dtype.kind not in "buif":
                 raise DataError(f'{self.name}: array "{name}" is {rows.dtype}, but inputs must be real numbers')
+        if self._target is None:
+            return
         kind, axes = self._target.dtype.kind, len(self._target.shape)
         if kind not in "buifUS":
             raise DataError(
@@ -180,33 +202,53 @@ class ArraySource(Source):
             )
 
 
-def choose_arrays(options: SourceOptions, names: list[str], where: Place) -> tuple[tuple[str, ...], str]:
+def choose_arrays(
+    options: SourceOptions,
+    names: Names,
+    num_axes: Callable[[str], int],
+    no_features: Callable[[str, Sequence[str]], Collection[str]] = lambda target, names: (),
+    coordinates: Collection[str] = (),
+) -> Selection:
     """Select features and target among arrays.
 
-    If there are separate training and test arrays (`x_train`, `x_test`), those of the role are used.
+    If there are separate training and test arrays (`x_train`, `x_test`), those of the role are used. `no_features`
+    returns, for a target, those of some arrays that are only used on request. `coordinates` may be called "y" too.
     """
+    role, places = options.role, names.places
     asked = replace(
         options,
-        features=tuple(name_for(options.role, name, names) for name in options.features),
-        target=name_for(options.role, options.target, names),
+        features=tuple(name_for(role, name, places) for name in options.features),
+        target=name_for(role, options.target, places),
     )
-    other: Role = "test" if options.role == "train" else "train"
+    other: Role = "test" if role == "train" else "train"
     for_others = {
-        f"{name.removesuffix('_train')}{end}" for name in names for end in _VALIDATION if name.endswith("_train")
+        f"{name.removesuffix('_train')}{end}" for name in places for end in _VALIDATION if name.endswith("_train")
     }
-    for_others |= {name for name in names if name.endswith(f"_{other}")}
-    here = [name for name in names if name not in for_others - {*asked.features, asked.target}]
-    stems = {name.removesuffix(f"_{options.role}"): name for name in here}
-    usual = asked.target or stems[usual_target([*stems], "array", where)]
-    return choose_columns(asked, here, usual, "array", where)
+    for_others |= {name for name in places if name.endswith(f"_{other}")}
+    for_others -= {*asked.features, asked.target}
+    here = Names((name for name in places if name not in for_others), names.what, names.where)
+    stems = {name.removesuffix(f"_{role}"): name for name in here.places}
+    for x, y in ("xy", "XY"):
+        are_points = options.targets != "read" and x in stems and y in stems and num_axes(stems[x]) == 1
+        if are_points or y in coordinates:
+            stems.pop(y, None)
+    target = choose_target(asked, here, stems.get(usual_target(stems), ""))
+    return choose_columns(asked, here, target, () if asked.features else no_features(target, [*here.places]))
 
 
-def have_test_arrays(role: Role, chosen: Iterable[str], names: list[str]) -> bool:
-    """Whether there is a test array, such as `x_test`, for each array used for training, such as `x_train`."""
-    return role == "train" and all(name_for("test", name, names) != name for name in chosen)
+def array_source(
+    role: Role, names: Names, chosen: Selection, load: Callable[[str], RowArray], notes: Sequence[str] = ()
+) -> ArraySource:
+    """The selected arrays as samples. They have test data if there is an `x_test` for each `x_train`."""
+    features = {name: load(name) for name in chosen.features}
+    target = (chosen.target, load(chosen.target)) if chosen.target else None
+    used = [*features, chosen.target] if chosen.target else features
+    has_test = role == "train" and all(name_for("test", name, names.places) != name for name in used)
+    all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *chosen.notes))
+    return ArraySource(names.where, features, target, all_notes, has_test_data=has_test)
 
 
-def name_for(role: Role, name: str, names: list[str]) -> str:
+def name_for(role: Role, name: str, names: Collection[str]) -> str:
     """The array that a name refers to: `x` may stand for `x_train`, and on test data `x_train` for `x_test`."""
     stem = name.removesuffix("_train") if role == "test" else name
     preferred = [name, f"{name}_{role}"] if stem == name else [f"{stem}_test", name]

@@ -19,7 +19,7 @@ from hpctrain.data.targets import as_label, as_labels, spellings
 from hpctrain.errors import DataError, InputError
 from hpctrain.layout.rank_group import RankGroup
 
-_ROWS_AT_ONCE = 2**17
+_CELLS_AT_ONCE = 2**22
 
 
 class TextColumns(Protocol):
@@ -38,7 +38,7 @@ class Categories(Source):
         self.random_access, self.has_gaps = table.random_access, table.has_gaps
         self._table, self._words, self._width = table, words, table.input_shape[0]
         self.input_shape = (self._width + sum(map(len, words.values())),)
-        counts = ", ".join(f'"{name}" {len(found):,}' for name, found in words.items())
+        counts = shown([f'"{name}" {len(found):,}' for name, found in words.items()])
         self.notes = (
             *table.notes,
             f"{table.name}: columns of 0 and 1, one for each category: {counts}",
@@ -60,7 +60,7 @@ class Categories(Source):
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows."""
         inputs, targets = self._table.read(rows)
-        columns = _read_words(self._table, rows, [*self._words])
+        columns = _read_words(self._table, rows)
         ones = [column[:, None] == words for column, words in zip(columns, self._words.values(), strict=True)]
         return np.concatenate([inputs, *ones], axis=1, dtype=inputs.dtype), targets
 
@@ -115,26 +115,27 @@ def one_hot(column: str, values: Iterable[Any], words: Sequence[str]) -> np.ndar
         )
 
     chosen = [find(value, isinstance(value, str)) for value in values]
-    return np.eye(len(words))[np.array(chosen, np.int64)]
+    return np.asarray(np.array(chosen, np.int64)[:, None] == np.arange(len(words)), np.float64)
 
 
 def _distinct(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup) -> dict[str, set[str]]:
     """The words in this rank's part of the sources."""
     found: dict[str, set[str]] = {name: set() for name in names}
+    step = max(_CELLS_AT_ONCE // len(names), 1)
     for source in sources:
         rows = by_range(len(source), ranks.size, ranks.rank)
-        for start in range(0, len(rows), _ROWS_AT_ONCE):
-            columns = _read_words(source, rows[start : start + _ROWS_AT_ONCE], names)
+        for start in range(0, len(rows), step):
+            columns = _read_words(source, rows[start : start + step])
             for name, column in zip(names, columns, strict=True):
                 found[name].update(column.tolist())
     return found
 
 
-def _read_words(source: Source, rows: Indices, names: Sequence[str]) -> list[np.ndarray]:
+def _read_words(source: Source, rows: Indices) -> list[np.ndarray]:
     """The words of each column at these rows; 1 and 1.0 are the same word, because files of one table may differ in
     that.
     """
     if not hasattr(source, "read_words"):
         raise DataError(f"{source.name} has no columns of words: data.categories only works with CSV and Parquet")
     table: TextColumns = source
-    return [as_labels(column) for column in table.read_words(rows, names).T]
+    return [as_labels(column) for column in table.read_words(rows, source.words).T]

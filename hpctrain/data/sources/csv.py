@@ -6,6 +6,7 @@ import csv
 import io
 import re
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -18,8 +19,8 @@ from hpctrain.data.sources.csv_content import read_content
 from hpctrain.data.sources.csv_head import find_delimiter, has_names, is_second_header
 from hpctrain.data.sources.csv_index import CsvIndex
 from hpctrain.data.sources.files import Place, existing, left_out_files, num_bytes, parts_below, visible_files
-from hpctrain.data.sources.names import choose_columns, index_names, left_out
-from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece
+from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown
+from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, no_targets
 from hpctrain.errors import DataError
 
 _ROWS_AT_ONCE = 8192
@@ -56,15 +57,16 @@ class Csv(Source):
         if len(self._index) <= self._first:
             raise DataError(f"{path} is empty")
         names, found = self._read_head(options)
-        usual = next((name for name in names if name.casefold() in _TARGET_NAMES), names[-1])
+        known = Names(names, "column", path)
         index = index_names(names)
-        features, target = self.columns = choose_columns(options, names, usual, "column", path, index)
-        self.names = names
-        self._features = [names.index(name) for name in features]
-        self._target = names.index(target)
-        self.input_shape = (len(features),)
-        facts = [found, f'the target is "{target}"', *left_out(index, features, target)]
-        self.notes = (*notes, f"{path}: {'; '.join(facts)}")
+        chosen = choose_columns(options, known, choose_target(options, known, self._usual(options, names)), index)
+        self.names, self._places, self.words = names, known.places, chosen.categories
+        self.columns = chosen.features, chosen.target
+        self._features = [known.places[name] for name in chosen.features]
+        self._target = known.places.get(chosen.target)
+        self.input_shape = (len(chosen.features),)
+        facts = [found, *[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
+        self.notes = (*notes, f"{path}: {'; '.join((*facts, *chosen.notes))}")
 
     def __len__(self) -> int:
         return len(self._index) - self._first
@@ -79,12 +81,13 @@ class Csv(Source):
             chunk = rows[start : start + _ROWS_AT_ONCE]
             records = self._samples(chunk)
             inputs[start : start + len(chunk)] = self._numbers(chunk, records)
-            targets.append(np.array([_target(cells[self._target]) for cells in records]))
-        return inputs, np.concatenate(targets)
+            if self._target is not None:
+                targets.append(np.array([_target(cells[self._target]) for cells in records]))
+        return inputs, no_targets(rows) if self._target is None else np.concatenate(targets)
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
-        places = [self.names.index(name) for name in names]
+        places = [self._places[name] for name in names]
         starts = range(0, len(rows), _ROWS_AT_ONCE)
         records = (cells for start in starts for cells in self._samples(rows[start : start + _ROWS_AT_ONCE]))
         words = [_target(cells[place]) for cells in records for place in places]
@@ -97,7 +100,20 @@ class Csv(Source):
 
     def position_name(self, position: int) -> str:
         """The column."""
-        return f'column "{self.names[self._target if position == TARGET else self._features[position]]}"'
+        return f'column "{self.columns[1] if position == TARGET else self.columns[0][position]}"'
+
+    def _usual(self, options: SourceOptions, names: Sequence[str]) -> str:
+        """The column with the labels if none is requested: by its name, or the last one.
+
+        A model without targets takes the last one as an input, unless it has words or is one too many for data.shape.
+        """
+        if named := next((name for name in names if name.casefold() in _TARGET_NAMES), ""):
+            return named
+        if options.targets == "read" or options.num_inputs == len(names) - len(index_names(names)) - 1 > 0:
+            return names[-1]
+        head = self._records(np.arange(self._first, min(self._first + _HEAD_RECORDS, len(self._index))))
+        cells = [cell for cells in head for cell in cells[len(names) - 1 : len(names)] if not is_missing(cell)]
+        return names[-1] if cells and all(map(is_word, cells)) else ""
 
     def _read_head(self, options: SourceOptions) -> tuple[list[str], str]:
         """The names of the columns, and a description of their origin.
@@ -220,6 +236,7 @@ class CsvFolder(Source):
 
     random_access = False
     has_gaps = True
+    columns: tuple[tuple[str, ...], str]
 
     def __init__(self, options: SourceOptions, root: Place) -> None:
         self.name = str(root)
@@ -236,13 +253,14 @@ class CsvFolder(Source):
         longest = max(chosen, key=num_bytes)  # shows best whether files have a header
         pattern = Csv(options, longest)
         features, target = self.columns = pattern.columns
-        same = replace(options, features=features, target=target, header=pattern.has_header)
+        self.words = pattern.words
+        same = replace(options, features=features, target=target or options.target, header=pattern.has_header)
         self._files = [pattern if path is longest else Csv(same, path) for path in chosen]
         for file in self._files:
             if {*file.names} != {*pattern.names}:
                 raise DataError(
-                    f"{file.name} has the columns {', '.join(file.names)}, but {pattern.name} has "
-                    f"{', '.join(pattern.names)}: all files of a folder need the same columns"
+                    f"{file.name} has the columns {shown(file.names)}, but {pattern.name} has "
+                    f"{shown(pattern.names)}: all files of a folder need the same columns"
                 )
         self.input_shape = pattern.input_shape
         self._bounds = bounds_of([len(file) for file in self._files])
@@ -255,6 +273,8 @@ class CsvFolder(Source):
         """Samples at these ascending rows, from their files."""
         read = [self._files[file].read(local) for file, _, local in by_piece(rows, self._bounds)]
         inputs = [np.empty((0, *self.input_shape)), *(its for its, _ in read)]
+        if not self.columns[1]:
+            return np.concatenate(inputs), no_targets(rows)
         return np.concatenate(inputs), np.concatenate([np.empty(0, np.str_), *(its for _, its in read)])
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
@@ -281,9 +301,9 @@ def open_source(options: SourceOptions) -> Source:
 def _names(header: list[str], name: str) -> list[str]:
     """The names in a header; a column without a name gets the one that pandas would use."""
     names = [cell.strip() or f"Unnamed: {number}" for number, cell in enumerate(header)]
-    twice = sorted({name for name in names if names.count(name) > 1})
+    twice = sorted(name for name, count in Counter(names).items() if count > 1)
     if twice:
-        raise DataError(f"{name}: several columns are called {', '.join(twice)}: names must be unique")
+        raise DataError(f"{name}: several columns are called {shown(twice)}: names must be unique")
     return names
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import gzip
 import io
+import mmap
 import os
 import struct
 import tokenize
@@ -20,12 +21,14 @@ import numpy as np
 
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError, HpctrainError
+from hpctrain.system_calls import FileMapping
 from hpctrain.url import is_url
 
 Place: TypeAlias = Path | RemotePath
 """The location of data: on this machine, or at a URL."""
 
 _PIECE_BYTES = 16 * 2**20
+_SMALL_BYTES = 16 * 2**10  # such files are not mapped: Linux allows a process 65,530 mappings
 _GZIP = b"\x1f\x8b"
 _TAR_MARK = slice(257, 262)
 _OTHER_FORMATS = {
@@ -117,11 +120,18 @@ def opened(place: Place) -> Path | io.BufferedReader:
 
 
 def mapped(place: Place) -> np.ndarray:
-    """The bytes of a file, (n,) uint8: mapped, or for a URL read into memory."""
+    """The bytes of a file, (n,) uint8 and read-only: mapped, or for a URL read into memory.
+
+    No file stays open: a folder may have more files than a process may open.
+    """
     if isinstance(place, RemotePath):
         check_memory(str(place), place.num_bytes())
         return place.read()
-    return np.asarray(np.memmap(place, np.uint8, mode="r")) if num_bytes(place) else np.empty(0, np.uint8)
+    with place.open("rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        if size <= _SMALL_BYTES:
+            return np.frombuffer(file.readall(), np.uint8)
+        return np.asarray(FileMapping(file.fileno(), size, mmap.MAP_SHARED, read_only=True))
 
 
 def visible_files(folder: Place) -> list[Place]:

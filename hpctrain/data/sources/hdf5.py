@@ -1,20 +1,20 @@
-"""HDF5 files: datasets by name, `group/dataset` for those in groups."""
+"""HDF5 files, including netCDF-4: datasets by name, `group/dataset` for those in groups."""
 
 from __future__ import annotations
 
 import gc
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.arrays import ArraySource, choose_arrays, have_test_arrays
+from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
-from hpctrain.data.sources.names import TARGET_NAMES
+from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
+from hpctrain.data.sources.netcdf import Coding, Variables
 from hpctrain.data.sources.source import SourceOptions, import_for
 from hpctrain.errors import DataError
 
@@ -39,68 +39,45 @@ def _nothing_collected() -> Iterator[None]:
                 gc.enable()
 
 
-@dataclass(frozen=True)
-class _Coding:
-    """How netCDF stores numbers in HDF5, by the CF conventions (2.5.1 and 8.1): `value * scale + offset`, and marks for
-    missing values.
+class HdfRows:
+    """A dataset that is read by rows, in any order.
+
+    Attributes:
+        has_gaps: attributes mark some numbers as missing. Such inputs become NaN, and such labels an empty word.
     """
 
-    marks: tuple[np.generic, ...]
-    scale: float
-    offset: float
-
-    @classmethod
-    def of(cls, attributes: Mapping[str, Any]) -> _Coding:
-        """The coding in the attributes of a dataset. Raises ValueError for one that is not a number."""
-
-        def number(name: str, usual: float) -> float:
-            return float(np.ravel(attributes.get(name, usual))[0])
-
-        marks = [np.ravel(attributes[name]) for name in ("_FillValue", "missing_value") if name in attributes]
-        return cls(tuple(mark for its in marks for mark in its), number("scale_factor", 1), number("add_offset", 0))
-
-    @property
-    def is_packed(self) -> bool:
-        """Whether a value differs from the stored number."""
-        return (self.scale, self.offset) != (1, 0)
-
-    def decoded(self, stored: np.ndarray) -> np.ndarray:
-        """The values, float64 if they are packed, with NaN for missing ones. Raises ValueError for missing integers."""
-        is_missing = np.zeros(stored.shape, bool)
-        for mark in self.marks:
-            is_missing |= stored == mark.astype(stored.dtype)
-        values = stored.astype(np.float64) * self.scale + self.offset if self.is_packed else stored
-        if not is_missing.any():
-            return values
-        if values.dtype.kind != "f":
-            raise ValueError(
-                f"{is_missing.sum():,} integers are {stored[is_missing][0]}, which marks missing values: store real "
-                "numbers, with NaN for missing ones"
-            )
-        return np.where(is_missing, values.dtype.type(np.nan), values)
-
-
-class HdfRows:
-    """A dataset that is read by rows, in any order."""
-
-    def __init__(self, dataset: Any, path: Place, is_text: bool) -> None:
-        self._path, self._name = path, dataset.name
-        self.shape: tuple[int, ...] = dataset.shape
+    def __init__(
+        self, dataset: Any, path: Place, is_text: bool, conventions: str = "all", is_target: bool = False
+    ) -> None:
+        self._path, self._dataset = path, dataset.asstr("utf-8") if is_text else dataset
+        self._are_letters = conventions == "all" and dataset.dtype == "S1" and len(dataset.shape or ()) == 2
+        self.shape: tuple[int, ...] = dataset.shape[:1] if self._are_letters else dataset.shape
         self.dtype: np.dtype = np.dtype(np.str_) if is_text else dataset.dtype
-        self._dataset = dataset.asstr("utf-8") if is_text else dataset
-        self._coding = _Coding.of(dataset.attrs) if self.dtype.kind in "iuf" else None
-        if self._coding and self._coding.is_packed:
-            self.dtype = np.dtype(np.float64)
+        self._coding = Coding.of(dataset, conventions) if self.dtype.kind in "iuf" else None
+        self.has_gaps = bool(self._coding and self._coding.has_gaps)
+        if self._are_letters:  # the classic data model has no strings
+            self._dataset = dataset
+        if self._coding:
+            self.dtype = np.dtype(np.float64) if self._coding.is_packed else self._coding.dtype
+        if self.has_gaps and not is_target:
+            self.dtype = np.result_type(self.dtype, np.float32)
 
     def __getitem__(self, rows: Indices) -> np.ndarray:
         """The rows with these numbers, in this order. Raises DataError."""
         if not len(rows):
             return np.empty((0, *self.shape[1:]), self.dtype)
         values = self._read(rows)
-        if self._coding:
-            with reading(f"{self._path}: {self._name}"):
-                return self._coding.decoded(values)
-        return values.astype(np.str_) if values.dtype.kind == "O" else values
+        if self._are_letters:
+            return np.char.rstrip(np.array([word.tobytes() for word in values], np.bytes_))
+        if not self._coding:
+            return values.astype(np.str_) if values.dtype.kind == "O" else values
+        values, is_missing = self._coding.decoded(values)
+        values = values.astype(self.dtype, copy=False)
+        if not is_missing.any():
+            return values
+        if self.dtype.kind == "f":
+            return np.where(is_missing, self.dtype.type(np.nan), values)
+        return np.where(is_missing, "", values.astype(np.str_))
 
     def _read(self, rows: Indices) -> np.ndarray:
         wanted, places = np.unique(rows, return_inverse=True)
@@ -118,31 +95,50 @@ def open_source(options: SourceOptions) -> ArraySource:
     with reading(str(path)), _nothing_collected():
         # Only writers need locks. Without them a read-only file can also be opened on file systems without locks.
         file = h5py.File(opened(path), "r", locking=False)
-        names = _names(h5py, file, options)
-    features, target = choose_arrays(options, names, path)
-    with _nothing_collected():
-        rows = {name: _rows(h5py, file, name, path) for name in (*features, target)}
-    has_test = have_test_arrays(options.role, rows, names)
-    return ArraySource(path, {name: rows[name] for name in features}, (target, rows[target]), has_test_data=has_test)
+        return _source(h5py, file, path, options)
 
 
-def _rows(h5py: Any, file: Any, name: str, path: Place) -> HdfRows:
-    dataset = file.get(name)
-    if dataset is None:
-        link = file.get(name, getlink=True)
-        place = f"{getattr(link, 'filename', '')} {link.path}".strip()
-        raise DataError(
-            f'{path}: "{name}" is a link to {place}, which does not exist: select other datasets with data.features'
-        )
-    with reading(f'{path}: the netCDF attributes of "{name}"'):
-        return HdfRows(dataset, path, h5py.check_string_dtype(dataset.dtype) is not None)
+def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArraySource:
+    datasets = _datasets(h5py, file, options)
+    variables = Variables(datasets, str(path)) if options.netcdf == "all" else None
+    datasets = variables.datasets if variables else datasets
+    names = Names(datasets, "array", path)
+    reasons: dict[str, str] = {}
+
+    def no_features(target: str, candidates: Sequence[str]) -> dict[str, str]:
+        reasons.update(variables.no_features(target, candidates) if variables else {})
+        return reasons
+
+    def existing(name: str) -> Any:
+        if datasets[name] is None:
+            link = file.get(name, getlink=True)
+            place = f"{getattr(link, 'filename', '')} {link.path}".strip()
+            raise DataError(
+                f'{path}: "{name}" is a link to {place}, which does not exist: select other datasets with data.features'
+            )
+        return datasets[name]
+
+    def load(name: str) -> HdfRows:
+        dataset = existing(name)
+        is_text = h5py.check_string_dtype(dataset.dtype) is not None
+        with reading(f'{path}: the netCDF attributes of "{name}"'):
+            return HdfRows(dataset, path, is_text, options.netcdf, is_target=name == chosen.target)
+
+    coordinates = variables.coordinates if variables else ()
+    chosen = choose_arrays(options, names, lambda name: existing(name).ndim, no_features, coordinates)
+    if variables:
+        variables.check_order(chosen.target, chosen.features)
+    groups = {why: [f'"{name}"' for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
+    unused = "; ".join(f"{shown(group)} ({why})" for why, group in groups.items())
+    notes = [f"no features, unless data.features names them: {unused}"] if unused else []
+    return array_source(options.role, names, chosen, load, notes)
 
 
-def _names(h5py: Any, file: Any, options: SourceOptions) -> list[str]:
-    """One name for each dataset, sorted: links can give the same dataset several names, but it must be used only once.
+def _datasets(h5py: Any, file: Any, options: SourceOptions) -> dict[str, Any]:
+    """Each dataset by one name, sorted: links can give the same dataset several names, but it must be used only once.
 
-    Requested names are preferred, then common names of targets, then the shortest path. A broken link keeps its name,
-    so that opening it raises an error with this name.
+    Requested names are preferred, then common names of targets, then the shortest path. A broken link is None, so that
+    opening it raises an error with its name.
     """
     names: dict[Any, list[str]] = {}
 
@@ -156,7 +152,9 @@ def _names(h5py: Any, file: Any, options: SourceOptions) -> list[str]:
 
     walk(file, "", [file["/"]])
     asked = {*options.features, options.target}
-    return sorted(
-        min(same, key=lambda name: (name not in asked, name.casefold() not in TARGET_NAMES, name.count("/"), name))
-        for same in names.values()
-    )
+
+    def preference(name: str) -> tuple[bool, bool, int, str]:
+        return name not in asked, name.casefold() not in TARGET_NAMES, name.count("/"), name
+
+    found = {min(same, key=preference): None if isinstance(item, str) else item for item, same in names.items()}
+    return {name: found[name] for name in sorted(found)}

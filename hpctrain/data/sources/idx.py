@@ -15,7 +15,7 @@ from hpctrain.data.order import Indices
 from hpctrain.data.sources.arrays import RowArray, rows_at
 from hpctrain.data.sources.files import Place, decompressed, existing, mapped, num_bytes, place_of, reading
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Role, Source, SourceOptions, without_names
+from hpctrain.data.sources.source import Role, Source, SourceOptions, no_targets, without_names
 from hpctrain.errors import DataError
 
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
@@ -27,38 +27,35 @@ _EXPECTED = "an IDX file of images, the beginning of its name, or a folder with 
 class Idx(Source):
     """Inputs (n, 1, height, width) for grey images, else as stored; integer targets."""
 
-    def __init__(self, images: Place, labels: Place, has_test_data: bool = False) -> None:
+    def __init__(self, images: Place, labels: Place | None, has_test_data: bool = False) -> None:
         self.name, self.has_test_data = str(images), has_test_data
-        self._inputs, targets = read_idx(images), read_idx(labels)
-        if len(targets.shape) != 1 or targets.dtype.kind not in "ui":
-            raise DataError(f"{labels} holds {_described(targets)}, but labels must be one integer per image")
-        num_labels, shape = targets.shape[0], self._inputs.shape
-        if not shape or shape[0] != num_labels:
-            raise DataError(f"{images} holds {_described(self._inputs)}, and {labels} {num_labels:,} labels")
-        # Labels are small, so one request reads all of them, instead of one for each batch.
-        self._targets = targets[np.arange(num_labels)] if isinstance(labels, RemotePath) else np.asarray(targets)
+        self._inputs = read_idx(images)
+        shape = self._inputs.shape
+        self._targets = None if labels is None else _read_labels(labels, images, self._inputs)
         self.input_shape = (1, *shape[1:]) if len(shape) == 3 else shape[1:] or (1,)
         self.has_gaps = self._inputs.dtype.kind == "f"
-        compressed = [path.name for path in (images, labels) if path.suffix == ".gz"]
+        compressed = [path.name for path in (images, labels) if path is not None and path.suffix == ".gz"]
         if compressed:
             self.notes = (f"{', '.join(compressed)}: compressed, so every rank reads it completely into memory",)
 
     def __len__(self) -> int:
-        return len(self._targets)
+        return self._inputs.shape[0] if self._inputs.shape else 0
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these rows."""
-        return self._inputs[rows].reshape(len(rows), *self.input_shape), self._targets[rows]
+        return self._inputs[rows].reshape(len(rows), *self.input_shape), self.read_targets(rows)
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Labels at these rows."""
-        return np.asarray(self._targets[rows])
+        return no_targets(rows) if self._targets is None else np.asarray(self._targets[rows])
 
 
 def open_source(options: SourceOptions) -> Idx:
     """Images and their labels: a file of images, the beginning of its name, or a folder."""
     without_names(options, "idx")
     images, has_test_data = _find_images(options)
+    if options.targets != "read":
+        return Idx(images, None, has_test_data)
     name = images.name.replace("images", "labels").replace("idx3", "idx1")
     for labels in (images.parent / its for its in (name, f"{name}.gz", name.removesuffix(".gz"))):
         if labels.name != images.name and labels.is_file():
@@ -94,6 +91,17 @@ def read_idx(path: Place) -> RowArray:
         return content[begin:].view(dtype).reshape(shape)
     with reading(str(path)):
         return rows_at(path, begin, shape, dtype)
+
+
+def _read_labels(labels: Place, images: Place, inputs: RowArray) -> np.ndarray:
+    targets = read_idx(labels)
+    if len(targets.shape) != 1 or targets.dtype.kind not in "ui":
+        raise DataError(f"{labels} holds {_described(targets)}, but labels must be one integer per image")
+    num_labels = targets.shape[0]
+    if inputs.shape[:1] != (num_labels,):
+        raise DataError(f"{images} holds {_described(inputs)}, and {labels} {num_labels:,} labels")
+    # Labels are small, so one request reads all of them, instead of one for each batch.
+    return targets[np.arange(num_labels)] if isinstance(labels, RemotePath) else np.asarray(targets)
 
 
 def _find_images(options: SourceOptions) -> tuple[Place, bool]:

@@ -11,7 +11,7 @@ import numpy as np
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import Place, existing, left_out_files, parts_below, reading, visible_files
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Source, SourceOptions, import_for, without_names
+from hpctrain.data.sources.source import Source, SourceOptions, import_for, no_targets, without_names
 from hpctrain.errors import DataError
 
 _ENDINGS = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".webp")
@@ -29,14 +29,14 @@ class Images(Source):
 
     decoded_when_read = True
 
-    def __init__(self, root: Place, files: Sequence[Place], notes: tuple[str, ...]) -> None:
+    def __init__(self, root: Place, files: Sequence[Place], notes: tuple[str, ...], has_classes: bool = True) -> None:
         self._pillow = import_for("images", "PIL.Image", "Pillow")
         self._operations = import_for("images", "PIL.ImageOps", "Pillow")
         self.notes = notes
         self.name = str(root)
         self._files = files
-        self._classes = np.array([parts_below(root, file)[0] for file in files])
-        self.labels = np.unique(self._classes)
+        self._classes = np.array([parts_below(root, file)[0] for file in files]) if has_classes else None
+        self.labels = None if self._classes is None else np.unique(self._classes)
         with self._opened(files[0]) as image:
             self._size, self._mode = image.size, "L" if image.mode in _GREY_MODES else "RGB"
         width, height = self._size
@@ -54,7 +54,7 @@ class Images(Source):
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """The names of the folders of these images."""
-        return np.asarray(self._classes[rows])
+        return no_targets(rows) if self._classes is None else np.asarray(self._classes[rows])
 
     def where(self, row: int, position: int | None = None) -> str:
         """The path of the file."""
@@ -79,7 +79,7 @@ class Images(Source):
     def _opened(self, file: Place) -> Any:
         with reading(str(file), self._pillow.DecompressionBombError):
             image = self._pillow.open(io.BytesIO(file.read().data) if isinstance(file, RemotePath) else file)
-            stored = str(image.tile[0].args) if image.tile else ""  # Pillow silently truncates 16-bit colours
+            stored = str(image.tile[0][3]) if image.tile else ""  # Pillow silently truncates 16-bit colours
             if image.mode[0] in "IF" or ";16" in stored:
                 image.close()
                 raise DataError(f"{file} has more than 8 bits per colour (mode {image.mode}), which is not supported")
@@ -88,11 +88,14 @@ class Images(Source):
 
 
 def open_source(options: SourceOptions) -> Images:
-    """A folder that holds one folder of images for each class."""
+    """A folder that holds one folder of images for each class; for a model without targets, any images."""
     without_names(options, "images")
     root = existing(options.path, "a folder that holds one folder of images for each class")
     files = visible_files(root) if root.is_dir() else []
-    images = [file for file in files if file.suffix.lower() in _ENDINGS and len(parts_below(root, file)) > 1]
+    has_classes = options.targets == "read"
+    images = [file for file in files if file.suffix.lower() in _ENDINGS and len(parts_below(root, file)) > has_classes]
+    if not images and not has_classes:
+        raise DataError(f"{root} contains no images: expected a folder with *.png or *.jpg")
     if not images:
         raise DataError(f"{root} contains no folders with images: expected {root}/<class>/*.png or *.jpg")
     classes = {parts_below(root, file)[0] for file in images}
@@ -102,6 +105,8 @@ def open_source(options: SourceOptions) -> Images:
             f"{root} contains the parts of a data set ({', '.join(sorted(classes))}), each with a folder for "
             f'each class: set data.path to "{root / first}", and data.test_path'
         )
+    if not has_classes:
+        return Images(root, images, left_out_files(root, files, images), has_classes=False)
     folders = [] if isinstance(root, RemotePath) else [folder.name for folder in root.iterdir() if folder.is_dir()]
     empty = sorted(name for name in folders if name not in classes and name[0] not in "._")
     notes = (f"{root}: no images, and so no class, in {', '.join(empty)}",) if empty else ()

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from unicodedata import normalize
 
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.source import SourceOptions
@@ -13,65 +16,125 @@ TARGET_NAMES = ("label", "y", "labels", "target")
 _SHOWN_NAMES = 12
 
 
-def pick(name: str, names: Sequence[str], what: str, where: Place) -> str:
-    """The name itself. Raises DataError with the most similar name if `names` does not contain it."""
-    if name in names:
-        return name
-    near = difflib.get_close_matches(name, names, n=1)
-    nearest = f'; the nearest is "{near[0]}"' if near else ""
-    raise DataError(f'{where} has no {what} "{name}"{nearest}. Available: {shown(names)}')
+class Names:
+    """The names of the columns or arrays of a file. A look-up takes constant time, as there may be 100,000."""
+
+    def __init__(self, names: Iterable[str], what: str, where: Place) -> None:
+        """`what` they name ("column") and `where` they are, for messages."""
+        self.places = {name: place for place, name in enumerate(dict.fromkeys(names))}
+        self.what, self.where = what, where
+
+    def pick(self, name: str) -> str:
+        """The name as the file spells it, which may be in another case.
+
+        Raises DataError with the most similar name if there is none.
+        """
+        if name in self.places:
+            return name
+        if len(alike := self._by_key.get(_key(name), [])) == 1:
+            return alike[0]
+        near = alike or difflib.get_close_matches(name, self.places, n=1)
+        nearest = f'; the nearest is "{near[0]}"' if near else ""
+        raise DataError(f'{self.where} has no {self.what} "{name}"{nearest}. Available: {shown([*self.places])}')
+
+    @cached_property
+    def _by_key(self) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {}
+        for name in self.places:
+            found.setdefault(_key(name), []).append(name)
+        return found
 
 
-def usual_target(names: Sequence[str], what: str, where: Place) -> str:
-    """The first name that is common for targets. Raises DataError if there is none."""
-    for usual in TARGET_NAMES:
-        for name in names:
-            if name.casefold() == usual:
-                return name
-    raise DataError(
-        f"{where} has no {what} called {', '.join(TARGET_NAMES)}: set data.target to the {what} to predict. "
-        f"Available: {shown(names)}"
-    )
+@dataclass(frozen=True)
+class Selection:
+    """The columns or arrays that a job uses.
+
+    Attributes:
+        features: numeric inputs.
+        categories: inputs that are words.
+        target: what is predicted; empty if the model uses no targets.
+        notes: for such a model, what is left out.
+    """
+
+    features: tuple[str, ...]
+    categories: tuple[str, ...]
+    target: str
+    notes: tuple[str, ...]
 
 
-def choose_columns(
-    options: SourceOptions, names: Sequence[str], usual: str, what: str, where: Place, index: Collection[str] = ()
-) -> tuple[tuple[str, ...], str]:
-    """Features and target: as requested, or the `usual` target and all other columns except row numbers, `index`, and
-    text columns, `options.categories`.
+def usual_target(names: Collection[str]) -> str:
+    """The first name that is common for targets; empty if there is none."""
+    return next((name for usual in TARGET_NAMES for name in names if name.casefold() == usual), "")
+
+
+def choose_target(options: SourceOptions, names: Names, usual: str) -> str:
+    """The column with the labels: as requested, or the `usual` one. Empty if there is none, and none is needed."""
+    if options.targets == "absent":
+        return ""
+    if options.targets == "ignored" and options.role == "test" and options.target not in names.places:
+        return usual
+    if options.target:
+        return names.pick(options.target)
+    if not usual and options.targets == "read":
+        raise DataError(
+            f"{names.where} has no {names.what} called {', '.join(TARGET_NAMES)}: set data.target to the "
+            f"{names.what} to predict. Available: {shown([*names.places])}"
+        )
+    return usual
+
+
+def choose_columns(options: SourceOptions, names: Names, target: str, index: Collection[str] = ()) -> Selection:
+    """The requested features, or all columns except the `target`, categories, and those that locate samples, `index`.
 
     Raises DataError if they do not fit.
     """
-    target = pick(options.target, names, what, where) if options.target else usual
-    features = tuple(pick(name, names, what, where) for name in options.features)
-    features = features or tuple(name for name in names if name != target and name not in index)
-    categories = [pick(name, names, what, where) for name in options.categories]
+    what, where = names.what, names.where
+    features = tuple(map(names.pick, options.features))
+    categories = dict.fromkeys(map(names.pick, options.categories))
+    if options.targets != "read" and not options.target and (target in features or target in categories):
+        target = ""
     if target in categories:
         raise DataError(
             f'data.categories contains "{target}", the {what} to predict: remove it, because words in targets '
             "are classes in any case"
         )
-    features = tuple(name for name in features if name not in categories)
     if target in features:
         raise DataError(f'data.features contains "{target}", the {what} to predict: remove it, or set data.target')
+    others = {target, *index}
+    features = features or tuple(name for name in names.places if name not in others)
+    features = tuple(name for name in features if name not in categories)
     if not features and not categories:
         hint = "; if its values are separated by spaces, write commas" if " " in target.strip() else ""
-        hint = f"; data.features can name the index of the rows, {', '.join(index)}" if index else hint
-        raise DataError(f'{where} has no features: its only {what} is the target, "{target}"{hint}')
-    return features, target
+        hint = f"; data.features can name those that are left out, {shown([*index])}" if index else hint
+        only = f': its only {what} is the target, "{target}"' if target else ""
+        raise DataError(f"{where} has no features{only}{hint}")
+    if options.targets == "read":
+        return Selection(features, (*categories,), target, ())
+    if options.features or options.target or options.targets == "absent" or options.role == "test":
+        note = ""
+    elif target:
+        note = f'"{target}" is taken for labels, which the model does not use; with data.labelled=false it is an input'
+    else:
+        note = f"no {what} is a target; if one of them holds labels, data.target leaves it out"
+    return Selection(features, (*categories,), "", (note,) if note else ())
 
 
-def index_names(names: Sequence[str]) -> list[str]:
+def index_names(names: Iterable[str]) -> list[str]:
     """The columns that number the rows, recognised by the names that pandas gives to an unnamed index."""
     return [name for name in names if name.startswith(("Unnamed: 0", "__index_level_"))]
 
 
-def left_out(index: Sequence[str], features: Sequence[str], target: str) -> tuple[str, ...]:
+def left_out(index: Iterable[str], chosen: Selection) -> tuple[str, ...]:
     """A note on columns that number the rows, if they are not used."""
-    unused = [f'"{name}"' for name in index if name not in (*features, target)]
-    return (f"{', '.join(unused)} is the index of the rows and no feature",) if unused else ()
+    used = {*chosen.features, *chosen.categories, chosen.target}
+    unused = [f'"{name}"' for name in dict.fromkeys(index) if name not in used]
+    return (f"{shown(unused)} is the index of the rows and no feature",) if unused else ()
 
 
 def shown(names: Sequence[str]) -> str:
     """The first of them, in words."""
     return ", ".join(names[:_SHOWN_NAMES]) + (", ..." if len(names) > _SHOWN_NAMES else "") or "none"
+
+
+def _key(name: str) -> str:
+    return normalize("NFKC", name).casefold().strip()

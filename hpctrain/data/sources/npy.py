@@ -9,14 +9,16 @@ import math
 import os
 import struct
 import zipfile
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import cache
 from typing import IO, Literal
 
 import numpy as np
 
-from hpctrain.data.sources.arrays import ArraySource, RowArray, choose_arrays, have_test_arrays, name_for, rows_at
-from hpctrain.data.sources.files import Place, check_memory, existing, opened, reading
-from hpctrain.data.sources.names import TARGET_NAMES, pick
+from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays, name_for, rows_at
+from hpctrain.data.sources.files import Place, check_memory, existing, mapped, opened, reading
+from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
@@ -47,12 +49,14 @@ def open_source(options: SourceOptions) -> ArraySource:
 
 def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
     files = _arrays_in(path)
-    features, target = choose_arrays(options, [*files], path)
-    arrays = {name: _map(files[name]) for name in (*features, target)}
-    has_test = have_test_arrays(options.role, arrays, [*files])
-    return ArraySource(
-        path, {name: arrays[name] for name in features}, (target, arrays[target]), has_test_data=has_test
-    )
+    if not files:
+        raise DataError(f"{path} contains no .npy files")
+    names = Names(files, "array", path)
+
+    def load(name: str) -> RowArray:
+        return _map(files[name])
+
+    return array_source(options.role, names, choose_arrays(options, names, lambda name: len(load(name).shape)), load)
 
 
 def _arrays_in(folder: Place) -> dict[str, Place]:
@@ -66,6 +70,8 @@ def _open_pair(options: SourceOptions, path: Place) -> ArraySource:
         raise DataError(
             f"data.features selects arrays of a folder or an archive, but data.path is a single array, {path}"
         )
+    if options.targets != "read":
+        return ArraySource(path, {path.stem: _map(path)}, None)
     beside = {name: file for name, file in _arrays_in(path.parent).items() if file.name != path.name}
     target = _target_beside(options, path, [*beside])
     return ArraySource(path, {path.stem: _map(path)}, (target, _map(beside[target])))
@@ -74,7 +80,7 @@ def _open_pair(options: SourceOptions, path: Place) -> ArraySource:
 def _target_beside(options: SourceOptions, path: Place, beside: list[str]) -> str:
     """The array in the same folder with the targets of `path`: with the requested name, or a common one."""
     if options.target:
-        return pick(name_for(options.role, options.target, beside), beside, ".npy file beside it called", path)
+        return Names(beside, ".npy file beside it called", path).pick(name_for(options.role, options.target, beside))
     usual = [path.stem.replace(old, new, 1) for old, new in _PARTNERS if old in path.stem]
     for name in [*usual, *TARGET_NAMES]:
         if name in beside:
@@ -86,27 +92,32 @@ def _target_beside(options: SourceOptions, path: Place, beside: list[str]) -> st
 def _open_archive(options: SourceOptions, path: Place) -> ArraySource:
     with reading(str(path)), zipfile.ZipFile(opened(path)) as archive:
         members = {info.filename.removesuffix(".npy"): info for info in archive.infolist()}
-    features, target = choose_arrays(options, sorted(members), path)
-    arrays: dict[str, RowArray] = {}
-    compressed = []
-    for name in (*features, target):
-        with reading(f'{path}: array "{name}"'):
-            if members[name].compress_type == zipfile.ZIP_STORED:
-                arrays[name] = _map(path, _offset(path, members[name]))
-            else:
-                arrays[name] = _decompress(path, members[name])
-                compressed.append(name)
-    notes = (_compressed_note(path, compressed),) if compressed else ()
-    has_test = have_test_arrays(options.role, arrays, [*members])
-    return ArraySource(
-        path, {name: arrays[name] for name in features}, (target, arrays[target]), notes, has_test_data=has_test
-    )
+    names, map_once = Names(sorted(members), "array", path), cache(mapped)
+    with ExitStack() as stack:
+
+        @cache
+        def for_large_reads() -> zipfile.ZipFile:
+            """Opened once, as that takes time in proportion to the number of arrays."""
+            whole = path.open(ahead_bytes=_PIECE_BYTES) if isinstance(path, RemotePath) else path
+            return stack.enter_context(zipfile.ZipFile(whole))
+
+        @cache
+        def load(name: str) -> RowArray:
+            with reading(f'{path}: array "{name}"'):
+                if members[name].compress_type == zipfile.ZIP_STORED:
+                    return _map(path, _offset(path, members[name]), map_once)
+                return _decompress(path, for_large_reads(), members[name])
+
+        chosen = choose_arrays(options, names, lambda name: len(load(name).shape))
+        used = [name for name in (*chosen.features, chosen.target) if name]
+        compressed = [name for name in used if members[name].compress_type != zipfile.ZIP_STORED]
+        return array_source(options.role, names, chosen, load, [_compressed_note(compressed)] if compressed else [])
 
 
-def _compressed_note(path: Place, names: list[str]) -> str:
+def _compressed_note(names: list[str]) -> str:
     return (
-        f"{path}: {', '.join(names)} compressed, so every rank reads it completely into memory; np.savez, "
-        "without compression, makes a file that is mapped"
+        f"{shown(names)} compressed, so every rank reads it completely into memory; np.savez, without compression, "
+        "makes a file that is mapped"
     )
 
 
@@ -118,22 +129,21 @@ def _offset(path: Place, member: zipfile.ZipInfo) -> int:
     return member.header_offset + _LOCAL_HEADER.size + int(name_bytes) + int(extra_bytes)
 
 
-def _map(path: Place, offset: int = 0) -> RowArray:
+def _map(path: Place, offset: int = 0, map_file: Callable[[Place], np.ndarray] = mapped) -> RowArray:
     """The array whose .npy header begins at `offset`, mapped read-only, or read by rows from a URL."""
     with reading(str(path)):
         with path.open("rb") as file:
             file.seek(offset)
             shape, order, dtype = _read_header(file)
             offset = file.tell()
-        return rows_at(path, offset, shape, dtype, order)
+        return rows_at(path, offset, shape, dtype, order, map_file)
 
 
-def _decompress(path: Place, member: zipfile.ZipInfo) -> np.ndarray:
+def _decompress(path: Place, archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> np.ndarray:
     """An array of an archive, read completely after checking that its header does not specify more data than there
     are.
     """
-    whole = path.open(ahead_bytes=_PIECE_BYTES) if isinstance(path, RemotePath) else path
-    with zipfile.ZipFile(whole) as archive, archive.open(member) as file:
+    with archive.open(member) as file:
         shape, order, dtype = _read_header(file)
         num_bytes = math.prod(shape) * dtype.itemsize
         if file.tell() + num_bytes != member.file_size:

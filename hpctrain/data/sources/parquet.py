@@ -5,8 +5,9 @@ The units are row groups: a rank reads only those that contain its samples.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote
 
@@ -15,17 +16,19 @@ import numpy as np
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import Place, existing, left_out_files, opened, parts_below, visible_files
-from hpctrain.data.sources.names import choose_columns, index_names, left_out, usual_target
+from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, usual_target
 from hpctrain.data.sources.parquet_columns import (
     common_kind,
     empty_target,
-    numbers,
+    first_shape,
+    list_lengths,
+    list_numbers,
     numpy_dtype,
     pandas_index,
     target_values,
 )
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for
+from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, import_for, no_targets
 from hpctrain.data.targets import as_labels, is_number
 from hpctrain.errors import DataError
 
@@ -48,7 +51,10 @@ class _ParquetFile:
 
 
 class Parquet(Source):
-    """Inputs (n, columns), float32 if that represents every column exactly, else float64; targets numbers or words."""
+    """Inputs (n, columns), float32 if that represents every column exactly, else float64; targets numbers or words.
+
+    A column of lists counts as a column for each of their numbers. If it is the only one, a sample has its shape.
+    """
 
     random_access = False
     has_gaps = True
@@ -61,41 +67,62 @@ class Parquet(Source):
         paths, self.notes = _parquet_files(root)
         self._files = [self._open(path, root) for path in paths]
         # A column that only some files have is refused below, whichever of them comes first.
-        names = [*dict.fromkeys(name for file in self._files for name in (*file.schema.names, *file.partition))]
-        usual = options.target or usual_target(names, "column", root)
-        index = [*index_names(names), *(name for file in self._files for name in pandas_index(file.schema))]
-        features, self._target = choose_columns(options, names, usual, "column", root, index)
+        names = Names((name for file in self._files for name in (*file.schema.names, *file.partition)), "column", root)
+        index = [*index_names(names.places), *(name for file in self._files for name in pandas_index(file.schema))]
+        target = choose_target(options, names, self._usual_target(options, names))
+        chosen = choose_columns(options, names, target, index)
+        self.words, self._target = chosen.categories, chosen.target
         if options.role == "train":  # test data have the same columns of words, in `options.categories`
             has_words = {name for file in self._files for name, value in file.partition.items() if _is_word(value)}
-            self.words = tuple(name for name in features if name in has_words)
-        self._features = tuple(name for name in features if name not in self.words)
+            self.words += tuple(name for name in chosen.features if name in has_words)
+            chosen = replace(chosen, features=tuple(name for name in chosen.features if name not in has_words))
+        self._features = chosen.features
         self.columns = self._features, self._target
-        self.notes += tuple(f"{root}: {note}" for note in left_out([*dict.fromkeys(index)], *self.columns))
-        kinds = [file.schema.field(self._target).type for file in self._files if self._target in file.schema.names]
-        self._target_kind = common_kind(self._pyarrow, kinds)
-        self._categories = (*options.categories, *self.words)
+        self.notes += tuple(f"{root}: {note}" for note in (*left_out(index, chosen), *chosen.notes))
         self._groups = [(file, group) for file in self._files for group in range(len(file.group_lengths))]
         self.units = tuple(length for file in self._files for length in file.group_lengths)
         self._bounds = bounds_of(list(self.units))
-        self.input_shape = (len(self._features),)
-        self._dtype = np.result_type(np.float32, *(self._check(file) for file in self._files))
+        self._used = (*self._features, self._target) if self._target else self._features
+        self._dtype = np.result_type(np.float32, *{self._check(file) for file in self._files})
+        self._target_kind = common_kind(self._pyarrow, self._kinds(self._target))
+        self._shapes = self._find_shapes()
+        self._starts = bounds_of([math.prod(self._shapes[name]) for name in self._features])
+        is_alone = len(self._features) == 1 and not self.words and self._shapes[self._features[0]]
+        self.input_shape = self._shapes[self._features[0]] if is_alone else (int(self._starts[-1]),)
 
     def __len__(self) -> int:
         return int(self._bounds[-1])
 
+    @property
+    def feature_names(self) -> tuple[str, ...]:
+        """The columns; "column[0]", "column[1]", ... for the numbers of a list."""
+        sizes = {name: math.prod(shape) for name, shape in self._shapes.items() if shape}
+        return tuple(
+            f"{name}[{place}]" if name in sizes else name
+            for name in self._features
+            for place in range(sizes.get(name, 1))
+        )
+
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows, from their row groups."""
-        inputs = np.empty((len(rows), len(self._features)), self._dtype)
+        inputs = np.empty((len(rows), self._starts[-1]), self._dtype)
         targets = []
         for piece, places, chosen in by_piece(rows, self._bounds):
             file, group = self._groups[piece]
-            table = self._read_group(file, group, (*self._features, self._target))
-            for column, name in enumerate(self._features):
+            table = self._read_group(file, group, self._used)
+            for name, start, stop in zip(self._features, self._starts, self._starts[1:], strict=False):
                 if name in file.partition:
-                    inputs[places, column] = _partition_number(file, name)
+                    inputs[places, start] = _partition_number(file, name)
                 else:
-                    inputs[places, column] = numbers(self._pyarrow, table.column(name))[chosen]
-            targets.append(self._values(file, group, table, self._target)[chosen])
+                    inputs[places, start:stop] = self._numbers(piece, table, name)[chosen]
+            if self._shapes.get(self._target):
+                values = self._numbers(piece, table, self._target)[chosen]
+                targets.append(values.reshape(len(chosen), *self._shapes[self._target]))
+            elif self._target:
+                targets.append(self._values(file, group, table, self._target)[chosen])
+        inputs = inputs.reshape(len(rows), *self.input_shape)
+        if not self._target:
+            return inputs, no_targets(rows)
         return inputs, _joined(targets) if targets else self._no_targets()
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
@@ -118,7 +145,48 @@ class Parquet(Source):
 
     def position_name(self, position: int) -> str:
         """The column."""
-        return f'column "{self._target if position == TARGET else self._features[position]}"'
+        return f'column "{self._target if position == TARGET else self.feature_names[position]}"'
+
+    def _usual_target(self, options: SourceOptions, names: Names) -> str:
+        """For a model without targets, "y" beside a number "x" is a coordinate of a point."""
+        usual = usual_target(names.places)
+        kinds = self._kinds({"y": "x", "Y": "X"}.get(usual, "")) if options.targets != "read" else []
+        are_points = kinds and not list_lengths(self._pyarrow, kinds[0])
+        return usual_target([name for name in names.places if name != usual]) if are_points else usual
+
+    def _kinds(self, name: str) -> list[Any]:
+        """The types of a column in the files that contain it."""
+        return [
+            file.schema.field(place).type for file in self._files for place in file.schema.get_all_field_indices(name)
+        ]
+
+    def _find_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shape of a value of each column that is used: () for a number; for lists, that of the first one."""
+        shapes: dict[str, Any] = {}
+        for name in self._used:
+            kinds = [kind for kind in self._kinds(name) if not self._pyarrow.types.is_null(kind)]
+            lengths = [list_lengths(self._pyarrow, kind) for kind in kinds]
+            if len({*map(len, lengths)}) > 1:
+                types = ", ".join(sorted({*map(str, kinds)}))
+                raise DataError(f'{self.name}: column "{name}" has types that do not fit together: {types}')
+            shapes[name] = lengths[0] if lengths else ()
+        for file, group in self._groups:
+            if not (unknown := [name for name, shape in shapes.items() if None in shape]):
+                break
+            table = self._read_group(file, group, unknown)
+            shapes |= {name: first_shape(table.column(name), len(shapes[name])) or shapes[name] for name in unknown}
+        for name, shape in shapes.items():
+            if not all(shape):
+                raise DataError(f'{self.name}: column "{name}" has no list, or its first one is empty')
+        return shapes
+
+    def _numbers(self, piece: int, table: Any, name: str) -> np.ndarray:
+        """A column of a row group, (rows, numbers in each)."""
+
+        def where(row: int) -> str:
+            return f'{self.where(int(self._bounds[piece]) + row)}, column "{name}"'
+
+        return list_numbers(self._pyarrow, table.column(name), self._shapes[name], where)
 
     def _open(self, path: Place, root: Place) -> _ParquetFile:
         try:
@@ -135,22 +203,25 @@ class Parquet(Source):
 
     def _check(self, file: _ParquetFile) -> np.dtype:
         """The dtype for the features of a file. Raises DataError if a column is missing or not numeric."""
-        dtype = np.dtype(np.float32)
-        for name in (*self._features, *self._categories, self._target):
+        dtype, features = np.dtype(np.float32), {*self._features}
+        for name in (*self._used, *self.words):
             if name in file.partition:
-                if name in self._features and float(np.float32(value := _partition_number(file, name))) != value:
+                if name in features and float(np.float32(value := _partition_number(file, name))) != value:
                     dtype = np.result_type(dtype, np.float64)  # dates such as 20240131
                 continue
-            if name not in file.schema.names:
+            places = file.schema.get_all_field_indices(name)
+            if not places:
                 raise DataError(
                     f'{file.path} has no column "{name}", but other files of the folder have it: select columns that '
                     "all files have with data.features and data.target"
                 )
-            if file.schema.names.count(name) > 1:
+            if len(places) > 1:
                 raise DataError(f'{file.path}: several columns are called "{name}": names must be unique')
-            if name in self._features:
-                where = f'{file.path}, column "{name}"'
-                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, file.schema.field(name).type, where))
+            kind, where = file.schema.field(places[0]).type, f'{file.path}, column "{name}"'
+            if name in features:
+                dtype = np.result_type(dtype, numpy_dtype(self._pyarrow, kind, where))
+            elif name == self._target and list_lengths(self._pyarrow, kind):
+                numpy_dtype(self._pyarrow, kind, where)
         return dtype
 
     def _read_group(self, file: _ParquetFile, group: int, names: Sequence[str]) -> Any:
@@ -182,6 +253,8 @@ class Parquet(Source):
         return as_labels(values) if is_pandas else values
 
     def _no_targets(self) -> np.ndarray:
+        if shape := self._shapes[self._target]:
+            return np.empty((0, *shape))
         if self._target_kind is None:
             return np.empty(0, np.str_)
         return empty_target(self._pyarrow, self._target_kind)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,25 +15,77 @@ from hpctrain.errors import DataError
 def pandas_index(schema: Any) -> list[str]:
     """The columns that were the index of a pandas data frame."""
     said = json.loads((schema.metadata or {}).get(b"pandas", b"{}"))
-    return [name for name in said.get("index_columns", []) if isinstance(name, str) and name in schema.names]
+    return [
+        name for name in said.get("index_columns", []) if isinstance(name, str) and schema.get_all_field_indices(name)
+    ]
+
+
+def list_lengths(pyarrow: Any, kind: Any) -> tuple[int | None, ...]:
+    """The lengths of the nested lists of a type, None where the type does not fix it; empty if it is not a list."""
+    kind = getattr(kind, "storage_type", kind)
+    if pyarrow.types.is_fixed_size_list(kind):
+        return kind.list_size, *list_lengths(pyarrow, kind.value_type)
+    is_list = pyarrow.types.is_list(kind) or pyarrow.types.is_large_list(kind)
+    return (None, *list_lengths(pyarrow, kind.value_type)) if is_list else ()
+
+
+def first_shape(column: Any, depth: int) -> tuple[int, ...] | None:
+    """The lengths of the first of the lists in a column, which are nested `depth` deep; None if all are null."""
+    shape, array = [], _array(column)
+    for _ in range(depth):
+        if not len(array := array.drop_null()):
+            return None
+        array = _array(array[0].values)
+        shape.append(len(array))
+    return tuple(shape)
 
 
 def numpy_dtype(pyarrow: Any, kind: Any, where: str) -> np.dtype:
-    """The NumPy dtype of a numeric column. Raises DataError for any other column."""
+    """The NumPy dtype of a column of numbers, or of lists of them. Raises DataError for any other column."""
+    declared = kind
+    for _ in list_lengths(pyarrow, kind):
+        kind = getattr(kind, "storage_type", kind).value_type
     if pyarrow.types.is_decimal(kind) or pyarrow.types.is_null(kind):
         return np.dtype(np.float64)
     if _is_whole(pyarrow, kind) or pyarrow.types.is_floating(kind):
         dtype: np.dtype = np.dtype(kind.to_pandas_dtype())
         return dtype
     raise DataError(
-        f"{where} has type {kind}, but inputs must be numbers: remove it from data.features, or add it to "
+        f"{where} has type {declared}, but inputs must be numbers: remove it from data.features, or add it to "
         "data.categories if it contains words"
     )
 
 
 def numbers(pyarrow: Any, column: Any) -> np.ndarray:
     """A column of numbers as (n,) float64; null becomes NaN."""
-    values: np.ndarray = column.cast(pyarrow.float64(), safe=False).to_numpy()
+    values: np.ndarray = column.cast(pyarrow.float64(), safe=False).to_numpy(zero_copy_only=False)
+    return values
+
+
+def list_numbers(pyarrow: Any, column: Any, shape: tuple[int, ...], where: Callable[[int], str]) -> np.ndarray:
+    """A column of numbers or of lists of this shape as (n, numbers in a row) float64; null becomes NaN.
+
+    Raises DataError, with `where` its row is, for a list of another length.
+    """
+    if not shape:
+        return numbers(pyarrow, column)[:, None]
+    array = _array(column)
+    values = np.full((len(array), math.prod(shape)), np.nan)
+    if array.null_count == len(array):
+        return values
+    rows = np.flatnonzero(array.is_valid().to_numpy(zero_copy_only=False))
+    if pyarrow.types.is_fixed_size_list(array.type):
+        lengths = np.full(len(rows), array.type.list_size)
+    else:
+        lengths = np.diff(array.offsets.to_numpy())[rows]
+    if (differs := lengths != shape[0]).any():
+        first = differs.argmax()
+        raise DataError(
+            f"{where(int(rows[first]))}: a list of {lengths[first]:,} values, but the first one has {shape[0]:,}: "
+            "pad all lists to the same length"
+        )
+    inner = list_numbers(pyarrow, array.flatten(), shape[1:], lambda place: where(int(rows[place // shape[0]])))
+    values[rows] = inner.reshape(len(rows), values.shape[1])
     return values
 
 
@@ -69,6 +122,12 @@ def common_kind(pyarrow: Any, kinds: Sequence[Any]) -> Any:
 def empty_target(pyarrow: Any, kind: Any) -> np.ndarray:
     """An empty target column of this type: (0,) float64 for real numbers, else int64."""
     return np.empty(0, np.float64 if _is_real(pyarrow, kind) else np.int64)
+
+
+def _array(column: Any) -> Any:
+    """A column in one piece; for an extension type, such as a tensor, the lists in which it is stored."""
+    array = column.combine_chunks() if hasattr(column, "chunks") else column
+    return getattr(array, "storage", array)
 
 
 def _is_real(pyarrow: Any, kind: Any) -> bool:

@@ -31,6 +31,10 @@ class SourceOptions:
         delimiter: of the values in a CSV; empty: detected.
         header: whether the first record of a CSV contains the names of its columns; "auto": detected.
         grid: rows and columns of computed fields.
+        targets: "ignored": the model uses none, but labels that the data may have are no inputs; "absent": there are
+            none.
+        num_inputs: numbers in a sample, if the job says it; else 0.
+        netcdf: which conventions of netCDF apply to an HDF5 file.
     """
 
     path: str
@@ -42,6 +46,9 @@ class SourceOptions:
     delimiter: str = ""
     header: bool | Literal["auto"] = "auto"
     grid: tuple[int, ...] = (128, 128)
+    targets: Literal["read", "ignored", "absent"] = "read"
+    num_inputs: int = 0
+    netcdf: str = "all"
 
 
 class Source(ABC):
@@ -60,7 +67,7 @@ class Source(ABC):
             used.
         has_real_targets: targets are known to be values without reading them.
         labels: all class labels, sorted, if they are known without reading the targets; None: read them.
-        words: text columns used as inputs, besides those in `SourceOptions.categories`.
+        words: text columns used as inputs: `SourceOptions.categories` as the file spells them, and others.
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
@@ -90,7 +97,7 @@ class Source(ABC):
 
         Inputs are numbers of any real dtype. Targets are integers or words (class labels), (n,), or (n, context) for
         text; or real numbers, (n,) or (n, outputs). A missing input is NaN, a missing target NaN or an empty word.
-        Raises DataError.
+        Targets that are not read are (n, 0). Raises DataError.
         """
 
     @property
@@ -151,6 +158,11 @@ def by_piece(rows: Indices, bounds: np.ndarray) -> Iterator[tuple[int, Indices, 
 def bounds_of(lengths: list[int]) -> np.ndarray:
     """Start and end of consecutive pieces with these lengths: (pieces + 1,) int64."""
     return np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)]).astype(np.int64)
+
+
+def no_targets(rows: Indices) -> np.ndarray:
+    """The targets of samples that have none: (n, 0)."""
+    return np.empty((len(rows), 0))
 
 
 def without_names(options: SourceOptions, source: str) -> None:

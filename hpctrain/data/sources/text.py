@@ -66,7 +66,7 @@ class Text(Source):
             if isinstance(file, RemotePath) and file not in self._contents:
                 with reading(str(file)):
                     windows[places] = file.read_rows(starts, context + 1)
-            else:  # not kept, because each map needs an open file, whose number is limited
+            else:  # not kept, because the number of mappings is limited
                 content = self._contents[file] if file in self._contents else mapped(file)
                 windows[places] = content[starts[:, None] + self._window]
         return windows[:, :-1], windows[:, 1:]

@@ -64,11 +64,22 @@ class Data(Section):
         description="column or array to predict; empty: the one called 'label', 'y', 'labels' or 'target'; csv: the "
         "one called 'label', 'labels' or 'target', or else the last column",
     )
+    labelled: Literal["auto", True, False] = Field(
+        "auto",
+        description="for a model that reconstructs its inputs. auto: data.target, or a column that looks like labels, "
+        "is left out; false: all columns are inputs; true: targets are found and checked as for other models",
+    )
     categories: list[str] = Field([], description="csv, parquet: columns of words to use as inputs, one-hot encoded")
     header: Literal["auto", True, False] = Field(
         "auto", description="csv: whether the first row contains column names; auto: detected, and printed"
     )
     delimiter: Delimiter = Field("", description="csv: separator of values; empty: detected")
+    netcdf: Literal["all", "packing", "none"] = Field(
+        "all",
+        description="hdf5: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, valid "
+        "ranges and default fill values; packing: only scale_factor, add_offset, _FillValue and missing_value; none: "
+        "numbers as stored",
+    )
     shape: list[Width] = Field([], description="shape of one sample, e.g. [1, 28, 28]; empty: as stored in the source")
     channels: Literal["auto", "first", "last"] = Field(
         "auto",

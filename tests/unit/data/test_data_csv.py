@@ -234,7 +234,10 @@ def test_fewer_samples_than_ranks(open_ranks: Open, everything: Open, write: Ope
         ),
         ("a,b\n1_0,1\n2,2\n", r'a.csv, line 2, column "a": "1_0" is not a number'),
         ("a;b\n1,5;1\n2;2\n", r'a.csv, line 2, column "a": "1,5" is not a number; write numbers with a decimal point'),
-        ("a;b\n1;1,5\n2;2\n", r'a.csv: targets such as "1,5" look like formatted numbers of a spreadsheet'),
+        (
+            "a;b\n1;1,5\n2;2\n",
+            r'a.csv, line 2, column "b": targets such as "1,5" look like formatted numbers of a spreadsheet',
+        ),
         (
             "a,b\n1,inf\n2,1e400\n3,-nan\n4,1",
             r'1 missing and 2 infinite values in 3 of 4 samples; .* line 2, column "b"',
@@ -246,7 +249,7 @@ def test_fewer_samples_than_ranks(open_ranks: Open, everything: Open, write: Ope
         ("a b\n1 2\n", r"its only column is the target, \"a b\"; if its values are separated by spaces, write"),
         (
             "a,b\n1,1.5\n2,cat\n",
-            r'a.csv: a regression needs numeric targets, but there are words such as "cat"',
+            r'a.csv, line 3, column "b": a regression needs numeric targets, but there are words such as "cat"',
         ),
     ],
 )

@@ -98,8 +98,8 @@ def test_numbers_as_netcdf_stores_them(open_ranks: Open, everything: Open, tmp_p
     opened = open_ranks(size, missing="drop", **settings)
     np.testing.assert_allclose(everything(opened)[1], [[273.15, 1], [276.15, 4]])
     assert opened[0].train.class_names == ("0", "1")
-    with pytest.raises(DataError, match=f"/label cannot be read: 1 integers are {missing}, which marks missing values"):
-        open_ranks(size, missing="drop", **{**settings, "path": str(tmp_path / "gap.nc")})
+    gap = open_ranks(size, missing="drop", **{**settings, "path": str(tmp_path / "gap.nc")})
+    assert (len(gap[0].train), gap[0].train.class_names) == (1, ("0",))
 
 
 def test_labels_in_bytes_and_damaged_chunks(open_one: Open, file: Path, tmp_path: Path) -> None:

@@ -277,3 +277,47 @@ def test_bad_columns_and_files(open_ranks: Open, folder: Path, tmp_path: Path) -
     pq.write_table(pa.Table.from_arrays([pa.array([1.0])] * 3, names=["x", "x", "y"]), tmp_path / "s.parquet")
     with pytest.raises(DataError, match=r's.parquet: several columns are called "x"'):
         open_ranks(2, source="parquet", path=str(tmp_path / "s.parquet"))
+
+
+VECTORS = np.arange(24, dtype=np.float32).reshape(4, 6)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize(
+    ("column", "shape"),
+    [
+        (pa.array(VECTORS.tolist(), pa.list_(pa.float32(), 6)), (6,)),
+        (pa.array(VECTORS.astype(int).tolist(), pa.large_list(pa.uint8())), (6,)),
+        (pa.array(VECTORS.reshape(4, 2, 3).tolist(), pa.list_(pa.list_(pa.float64(), 3), 2)), (2, 3)),
+        (pa.array(VECTORS.reshape(4, 2, 3).tolist()), (2, 3)),
+        (pa.FixedShapeTensorArray.from_numpy_ndarray(VECTORS.reshape(4, 2, 3)), (6,)),
+    ],
+    ids=["fixed", "equal", "nested fixed", "nested", "tensor"],
+)
+def test_a_column_of_lists(
+    open_ranks: Open, everything: Open, tmp_path: Path, size: int, column: Any, shape: tuple[int, ...]
+) -> None:
+    table = pa.table({"vector": column, "age": [7, 8, 9, 10], "label": [0, 1, 0, 1]})
+    pq.write_table(table, tmp_path / "a.parquet", row_group_size=3)
+    settings = {"source": "parquet", "path": str(tmp_path / "a.parquet"), "normalize": "none", "test_fraction": 0.0}
+    opened = open_ranks(size, **settings)
+    np.testing.assert_array_equal(everything(opened)[1], np.column_stack([VECTORS, [7, 8, 9, 10]]))
+    assert opened[0].preparation["features"].tolist() == [*(f"vector[{place}]" for place in range(6)), "age"]
+    alone = open_ranks(size, features=["vector"], **settings)
+    np.testing.assert_array_equal(everything(alone)[1], VECTORS.reshape(4, *shape))
+    np.testing.assert_array_equal(everything(open_ranks(size, target="vector", **settings))[2], VECTORS)
+
+
+@pytest.mark.parametrize(
+    ("lists", "message"),
+    [
+        ([[1, 2], [3, 4], [5]], r'row 2 \(from 0\), column "x": a list of 1 values, but the first one has 2'),
+        ([None, None, [3, 4]], r'4 missing values in 2 of 3 samples; .* row 0 \(from 0\), column "x\[0\]"'),
+        ([[1, 2], [3, None], [5, 6]], r'row 1 \(from 0\), column "x\[1\]"'),
+        ([["a"], ["b"], ["c"]], r'column "x" has type list<.*string>, but inputs must be numbers'),
+    ],
+)
+def test_lists_that_are_no_samples(open_one: Open, tmp_path: Path, lists: list[Any], message: str) -> None:
+    pq.write_table(pa.table({"x": lists, "label": [0, 1, 0]}), tmp_path / "a.parquet", row_group_size=2)
+    with pytest.raises(DataError, match=message):
+        open_one(source="parquet", path=str(tmp_path / "a.parquet"))

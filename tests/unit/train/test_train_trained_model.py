@@ -115,3 +115,14 @@ def test_numbers_in_another_order_are_refused() -> None:
     for shape in ((2, 5, 8, 3), (2, 8, 5, 3), (2, 8, 15), (3, 80)):
         with pytest.raises(InputError, match=r"the model needs \(n, 3, 5, 8\)"):
             model.outputs(samples.reshape(shape))
+
+
+def test_a_column_of_lists_is_given_as_in_the_file(tmp_path: Path) -> None:
+    parquet = pytest.importorskip("pyarrow.parquet")
+    frame = pandas.DataFrame({"age": [1, 2, 4], "grid": np.arange(12.0).reshape(3, 2, 2).tolist(), "y": [0, 1, 0]})
+    frame.to_parquet(tmp_path / "a.parquet")
+    model, shown = trained(tmp_path / "a.parquet", "parquet")
+    for samples in (frame, pandas.read_parquet(tmp_path / "a.parquet"), parquet.read_table(tmp_path / "a.parquet")):
+        np.testing.assert_array_equal(model.outputs(samples), shown)
+    with pytest.raises(InputError, match='column "grid" has a list of 3 values, but the model needs 4'):
+        model.outputs({"age": [1], "grid": [[1, 2, 3]]})

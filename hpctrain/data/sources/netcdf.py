@@ -1,0 +1,190 @@
+"""The conventions by which netCDF-4 and CF give meaning to the datasets of an HDF5 file.
+
+See the NetCDF User's Guide, "Attribute Conventions", and the CF conventions, sections 2.5.1, 5, 7.1 and 8.1. Datasets
+are those of h5py.
+"""
+
+from __future__ import annotations
+
+import math
+import posixpath
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from hpctrain.data.targets import is_number
+from hpctrain.errors import DataError
+
+_ONLY_A_DIMENSION = "This is a netCDF dimension but not a netCDF variable"
+_RENAMED = "_nc4_non_coord_"  # the prefix of a variable that is called like a dimension, but is not its coordinate
+_PACKING = (("scale_factor", 1), ("add_offset", 0))
+_LIMITS = ("valid_min", "valid_max")
+_NAMING_COORDINATES = ("coordinates", "bounds", "climatology", "grid_mapping")
+# What the library stores where nothing was written. Bytes have such a value too, but it is a valid one.
+_DEFAULT_FILLS = {
+    "i2": -32767, "u2": 65535, "i4": -2147483647, "u4": 4294967295, "i8": -9223372036854775806,
+    "u8": 18446744073709551614, "f4": 9.969209968386869e36, "f8": 9.969209968386869e36,
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Coding:
+    """How the numbers of a variable are stored.
+
+    Attributes:
+        dtype: of the stored numbers; `_Unsigned` may overrule that of the file.
+        marks: stored numbers that stand for missing values.
+        least, most: stored numbers beyond these are missing values; None: no limit.
+        scale, offset: a value is `stored * scale + offset`.
+    """
+
+    dtype: np.dtype
+    marks: tuple[np.generic, ...] = ()
+    least: np.generic | None = None
+    most: np.generic | None = None
+    scale: float = 1.0
+    offset: float = 0.0
+
+    @classmethod
+    def of(cls, dataset: Any, conventions: str) -> Coding:
+        """The coding of a dataset by `data.netcdf`. Raises ValueError for a scale or offset that is not a number."""
+        if conventions == "none":
+            return cls(dataset.dtype)
+        attributes, dtype = dataset.attrs, dataset.dtype
+        sign = {"true": "u", "false": "i"}.get(_text(attributes.get("_Unsigned", "")).lower())
+        if conventions == "all" and sign and dtype.kind in "iu":
+            dtype = np.dtype(f"{dtype.byteorder}{sign}{dtype.itemsize}")
+        scale, offset = (float(np.ravel(attributes.get(name, usual))[0]) for name, usual in _PACKING)
+
+        def stored(name: str) -> list[np.generic]:
+            return _as_stored(attributes[name], dataset.dtype, dtype) if name in attributes else []
+
+        def limits(name: str) -> list[np.generic]:
+            """Some files give the limits of packed integers as real values, which are rounded: they are ignored."""
+            is_real = np.asarray(attributes.get(name, 0)).dtype.kind == "f"
+            return [] if is_real and dtype.kind != "f" and (scale, offset) != (1, 0) else stored(name)
+
+        marks = [*stored("_FillValue"), *stored("missing_value")]
+        if conventions != "all":
+            return cls(dtype, (*marks,), scale=scale, offset=offset)
+        default = _DEFAULT_FILLS.get(dataset.dtype.str[1:])
+        if "_FillValue" not in attributes and default is not None and dataset.fillvalue == default:
+            marks += _as_stored(dataset.fillvalue, dataset.dtype, dtype)
+        both = limits("valid_range")
+        least, most = both if len(both) == 2 else (next(iter(limits(name)), None) for name in _LIMITS)
+        return cls(dtype, (*marks,), least, most, scale, offset)
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether a value differs from the stored number."""
+        return (self.scale, self.offset) != (1, 0)
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether some stored numbers mean that a value is missing."""
+        return bool(self.marks) or self.least is not None or self.most is not None
+
+    def decoded(self, stored: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """The values, float64 if they are packed, and which of them are missing."""
+        stored = stored.astype(self.dtype, copy=False)
+        is_missing = np.zeros(stored.shape, bool)
+        for mark in self.marks:
+            is_missing |= stored == mark
+        if self.least is not None:
+            is_missing |= stored < self.least
+        if self.most is not None:
+            is_missing |= stored > self.most
+        return stored.astype(np.float64) * self.scale + self.offset if self.is_packed else stored, is_missing
+
+
+class Variables:
+    """The roles of the datasets of a file: dimensions, coordinates and data.
+
+    Attributes:
+        datasets: by the names of their variables, without dimensions that have no values; None for a broken link.
+        coordinates: variables that say where and when a value was taken.
+    """
+
+    def __init__(self, datasets: Mapping[str, Any], where: str) -> None:
+        self._where = where
+        self._dimensions = {
+            dataset: name for name, dataset in datasets.items() if dataset is not None and dataset.is_scale
+        }
+        self.datasets = {
+            name.replace(_RENAMED, ""): dataset
+            for name, dataset in datasets.items()
+            if dataset is None or not _text(dataset.attrs.get("NAME", "")).startswith(_ONLY_A_DIMENSION)
+        }
+        named = {*self._dimensions.values(), *(name.replace(_RENAMED, "") for name in datasets if _RENAMED in name)}
+        for name, dataset in self.datasets.items():
+            if dataset is not None:
+                words = [word for key in _NAMING_COORDINATES for word in _text(dataset.attrs.get(key, "")).split()]
+                folder = posixpath.dirname(name)
+                named.update(words, (posixpath.normpath(posixpath.join(folder, word)).lstrip("/") for word in words))
+        if first := next((dataset for dataset in datasets.values() if dataset is not None), None):
+            named.update(_text(first.file.attrs.get("coordinates", "")).split())  # xarray's, for those without data
+        self.coordinates = named & {*self.datasets}
+
+    def no_features(self, target: str, names: Sequence[str]) -> dict[str, str]:
+        """Those of these variables that do not describe samples, each with the reason."""
+        samples = self._sample_dimension(target, names)
+        found = {}
+        for name in names:
+            dimensions = self._dimensions_of(name)
+            if name in self.coordinates:
+                found[name] = "coordinates"
+            elif samples and self.datasets[name] is not None and not self.datasets[name].shape:
+                found[name] = "single values"
+            elif samples and dimensions and all(dimensions) and samples not in dimensions:
+                found[name] = f'without the dimension "{samples}"'
+        found.pop(target, None)
+        return found
+
+    def check_order(self, target: str, features: Sequence[str]) -> None:
+        """Raise DataError if the samples of a variable are not along its first axis: lengths may agree by chance."""
+        samples = self._sample_dimension(target, features)
+        for name in features:
+            dimensions = self._dimensions_of(name)
+            if samples and samples in dimensions and dimensions[0] != samples:
+                raise DataError(
+                    f'{self._where}: "{name}" has the dimensions ({", ".join(dimensions)}), but that of the samples, '
+                    f'"{samples}", must be the first: transpose it, or select others with data.features'
+                )
+
+    def _sample_dimension(self, target: str, names: Sequence[str]) -> str:
+        """The first dimension of the target, or of the largest variable; empty if it has no name."""
+        data = [name for name in names if name not in self.coordinates and self.datasets[name] is not None]
+        name = target or max(data, key=lambda name: math.prod(self.datasets[name].shape or ()), default="")
+        return next(iter(self._dimensions_of(name)), "")
+
+    def _dimensions_of(self, name: str) -> list[str]:
+        """The name of the dimension of each axis, or an empty one; no names if the dataset has no dimensions."""
+        dataset = self.datasets.get(name)
+        if dataset in self._dimensions:
+            return [self._dimensions[dataset]]
+        if dataset is None or "DIMENSION_LIST" not in dataset.attrs:
+            return []
+        file, scales = dataset.file, dataset.attrs["DIMENSION_LIST"]
+        return [self._dimensions.get(file[axis[0]], "") if len(axis) else "" for axis in scales]
+
+
+def _as_stored(attribute: Any, in_file: np.dtype, dtype: np.dtype) -> list[np.generic]:
+    """The numbers of an attribute in `dtype`, without those that an integer cannot equal, such as NaN or 1e20."""
+    numbers = np.ravel(attribute)
+    if numbers.dtype.kind not in "iuf":  # some programs write "-999" as text
+        words = " ".join(map(_text, numbers)).replace(",", " ").split()
+        numbers = np.array([float(word) for word in words if is_number(word)])
+    if dtype.kind == "f":
+        with np.errstate(over="ignore"):
+            return [*numbers.astype(dtype)]
+    least, most = min(np.iinfo(in_file).min, np.iinfo(dtype).min), max(np.iinfo(in_file).max, np.iinfo(dtype).max)
+    whole = [int(number) for number in numbers.tolist() if least <= number <= most and number == int(number)]
+    return [*np.array([number % 2**64 for number in whole], np.uint64).astype(dtype)]  # -1 of unsigned bytes is 255
+
+
+def _text(attribute: Any) -> str:
+    """An attribute as text: HDF5 has several kinds of strings."""
+    value = attribute[0] if isinstance(attribute, np.ndarray) and attribute.shape == (1,) else attribute
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""

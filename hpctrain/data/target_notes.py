@@ -1,0 +1,101 @@
+"""Notes on targets that may be interpreted wrongly: values taken for classes, and the reverse."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import numpy as np
+
+from hpctrain.data.order import Indices
+from hpctrain.data.share import Share
+from hpctrain.data.sources.csv_cells import is_missing
+from hpctrain.data.sources.names import shown
+from hpctrain.data.targets import Targets, is_number, spellings
+
+MANY_CLASSES = 1000
+"""From this number of different integer targets on, a note says that they may be values."""
+SOME_CLASSES = 20
+"""The same limit if there are not many more samples than classes."""
+FEW_VALUES = 10
+"""Up to this number of different real targets that are all integers, a note says that they may be classes."""
+FIRST_TARGETS = 1000
+"""Number of targets checked for notes on the values to predict."""
+FAR_FROM_ONE = 100
+"""Values larger or smaller than 1 by this factor slow down training."""
+_FEW_SAMPLES = 6  # so few may all differ by chance
+_WITH_UNIT = re.compile(r"[<>~≈]?\s*[-+\N{MINUS SIGN}]?[0-9][0-9.,]*\s*[^0-9]+[23]?|[^0-9]+[0-9,]+\.[0-9]+")
+
+
+def notes_on_targets(
+    share: Share, train_rows: Indices, num_samples: int, targets: Targets, loss: str, is_normalized: bool
+) -> list[str]:
+    """Notes on the classes of all `num_samples` training and test samples, or on the first values of this rank."""
+    if targets.classes is None:
+        notes = _on_values(share, train_rows, targets, loss, is_normalized)
+    elif targets.outputs == 1:
+        notes = [f'all targets are "{targets.classes[0]}": there is nothing to learn']
+    elif targets.classes.dtype.kind == "U":
+        notes = _on_words(targets.classes.tolist(), num_samples)
+    else:
+        most = min(MANY_CLASSES, max(len(train_rows) // 2, SOME_CLASSES))
+        are_many = targets.outputs > most or (share.source.labels is None and _are_rare(targets.outputs, num_samples))
+        note = f"{targets.outputs:,} different whole numbers as targets, used as classes; for a regression set "
+        notes = [f"{note}training.loss=mse"] if are_many and not share.source.is_tokens else []
+    return [f"{share.source.name}: {note}" for note in notes]
+
+
+def _are_rare(num_classes: int, num_samples: int) -> bool:
+    """Whether there is about one class for each sample."""
+    return num_samples >= _FEW_SAMPLES and num_classes > max(num_samples / 2, _FEW_SAMPLES - 1)
+
+
+def _on_words(words: list[str], num_samples: int) -> list[str]:
+    alike, gaps = spellings(words), [f'"{word}"' for word in words if is_missing(word)]
+    notes = [f"these classes may be the same, with different spelling: {alike}"] if alike else []
+    if gaps:
+        notes.append(f"a class is called {' and '.join(gaps)}: if this marks missing labels, leave them empty")
+    no_numbers = [word for word in words if not is_number(word)]
+    with_unit = [word for word in no_numbers if _WITH_UNIT.fullmatch(word)]
+    are_rare = _are_rare(len(words), num_samples)
+    count = f"{len(words):,} classes for {num_samples:,} samples"
+    if 2 * len(with_unit) > len(words) and (are_rare or len(words) > FEW_VALUES):
+        notes.append(
+            f'{count}: targets such as "{with_unit[0]}" are words, so each is a class; to predict values, write '
+            "numbers without a unit"
+        )
+    elif 0 < 2 * len(no_numbers) < len(words) - len(no_numbers):
+        odd = shown([f'"{word}"' for word in no_numbers])
+        notes.append(f"{count}: all are numbers except {odd}; correct that if the targets are values")
+    elif are_rare:
+        notes.append(
+            f'{count}, such as "{words[0]}": a model cannot learn a class from one sample; check that data.target is '
+            "not a name, a date or free text"
+        )
+    return notes
+
+
+def _on_values(share: Share, train_rows: Indices, targets: Targets, loss: str, is_normalized: bool) -> list[str]:
+    first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:FIRST_TARGETS]
+    values = replace(targets, dtype=np.dtype(np.float64)).encode(share.read_targets(first))
+    distinct = np.unique(values)
+    notes = []
+    is_few = targets.outputs == 1 and 1 < len(distinct) <= FEW_VALUES < len(values)
+    if loss == "auto" and is_few and not (distinct % 1).any():
+        listed = ", ".join(f"{value:g}" for value in distinct)
+        notes.append(f"targets are real numbers ({listed}); for classes set training.loss=cross_entropy")
+    is_one_hot = (
+        targets.outputs > 1 and len(values) > 0 and np.isin(values, (0, 1)).all() and (values.sum(1) == 1).all()
+    )
+    if loss == "auto" and is_one_hot:
+        notes.append(
+            f"each target is a single 1 among {targets.outputs} numbers, used as values; if these are classes "
+            "(one-hot), save their numbers: targets.argmax(1)"
+        )
+    size = float(np.sqrt(np.square(values).mean())) if len(values) else 0.0
+    if not is_normalized and size and not 1 / FAR_FROM_ONE <= size <= FAR_FROM_ONE:
+        notes.append(
+            f"values to predict are about {size:.1g}, but a model initially predicts numbers near 1: it learns "
+            "faster with data.normalize_targets=standard"
+        )
+    return notes
