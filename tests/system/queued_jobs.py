@@ -43,6 +43,7 @@ class Cluster:
             cwd=self.work,
             capture_output=True,
             text=True,
+            errors="backslashreplace",
             check=False,
             timeout=SECONDS,
         )
@@ -68,6 +69,7 @@ class Job:
     cluster: Cluster
     number: str
     run_dir: Path
+    failure: str = ""  # why the test gave up on it
 
     @property
     def now(self) -> Mapping[str, str]:
@@ -81,8 +83,14 @@ class Job:
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended for good."""
-        return self.now["JobState"] in FINAL
+        """Whether it has ended for good, or has been given up."""
+        return self.now["JobState"] in FINAL or bool(self.failure)
+
+    def give_up(self, reason: str) -> None:
+        """Cancel it, and keep the reason for the tests of this job. Other jobs go on."""
+        if not self.is_over:
+            self.cluster.ask("scancel", self.number)
+        self.failure = self.failure or reason
 
     def has_queued_up_again(self, times: int) -> Condition:
         """Whether it has, so many times; it may run again by now."""
@@ -105,8 +113,8 @@ class Job:
 
     @property
     def log(self) -> str:
-        """Of the script and of all ranks."""
-        return Path(f"{self.run_dir}.log").read_text()
+        """Of the script and of all ranks. A crashing MPI may write any bytes."""
+        return _printable(Path(f"{self.run_dir}.log"))
 
     @property
     def fate(self) -> str:
@@ -117,11 +125,9 @@ class Job:
     @property
     def story(self) -> str:
         """What became of it, in a few lines."""
-        log = Path(f"{self.run_dir}.log")
-        lines = log.read_text().splitlines() if log.exists() else ["(no log)"]
-        events = (self.cluster.folder / "slurmctld.log").read_text().splitlines()
-        its_events = [event for event in events if f"JobId={self.number.partition('_')[0]}" in event]
-        return "\n".join([self.fate, *its_events[-LINES:], *lines[-LINES:]])
+        controller = _printable(self.cluster.folder / "slurmctld.log").splitlines()
+        events = [event for event in controller if f"JobId={self.number.partition('_')[0]}" in event]
+        return "\n".join([self.fate, *events[-LINES:], *self.log.splitlines()[-LINES:]])
 
     @property
     def summary(self) -> dict:
@@ -139,3 +145,9 @@ class Job:
     def continued_after(self) -> list[int]:
         """The steps after which it went on, one for each start that found a checkpoint."""
         return [int(step) for step in re.findall(r"continues +after step (\d+)", self.log)]
+
+
+def _printable(log: Path) -> str:
+    if not log.exists():
+        return "(no log)"
+    return log.read_text(encoding="utf-8", errors="backslashreplace").replace("\0", "")

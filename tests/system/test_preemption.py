@@ -1,7 +1,7 @@
 """Jobs on a real Slurm of several nodes that are stopped at bad moments, and the runs that they go on with.
 
-All are put into the queue at once, for most of what they do is to wait, and each test then judges one. How they come to
-wait at a bad moment stands in bad_moments/sitecustomize.py.
+All are put into the queue at once, for most of what they do is to wait, and each test then judges one. A job that goes
+wrong fails its own tests alone. How they come to wait at a bad moment stands in bad_moments/sitecustomize.py.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SETTINGS = (
     "run.curves=false",
     f"training.max_steps={STEPS}",
     "checkpoint.every_steps=5",
-    # Now and then ranks never return from MPI_Init under srun --mpi=pmi2; the script then starts them once more.
+    # Ranks that never return from MPI_Init are ended, and the script starts them once more.
     "comm.stall_seconds=120",
     "comm.stall_action=stop",
 )
@@ -76,40 +76,55 @@ def one_element_is_stopped(elements: list[Job]) -> Story:
         job.let_go(STEP_10)
 
 
+def gather(jobs: list[Job]) -> Story:
+    """Wait until each job is at its checkpoint or over. One that hangs is given up while the others have time left."""
+    deadline = time.monotonic() + SECONDS / 2
+    yield lambda: time.monotonic() > deadline or all(job.waits_at(STEP_10)() or job.is_over for job in jobs)
+    for job in jobs:
+        if not job.waits_at(STEP_10)():
+            job.give_up(f"it did not come to {STEP_10}")
+
+
 def lose_hosts(jobs: list[Job], alone: Job) -> Story:
     """Some the second of two, and one the only one that it has, on which its script runs."""
-    for job in (*jobs, alone):
-        yield job.waits_at(STEP_10)
-    assert [job.now["NodeList"] for job in (*jobs, alone)] == [*["node[3-4]"] * len(jobs), "node5"]
+    yield from gather([*jobs, alone])
+    for job, nodes in (*((job, "node[3-4]") for job in jobs), (alone, "node5")):
+        if job.now.get("NodeList") != nodes:
+            job.give_up(f"it did not start on {nodes}")
     alone.cluster.switch_off("node4")
     alone.cluster.switch_off("node5")
 
 
 def are_preempted(jobs: list[Job]) -> Story:
     """By a job that needs all their nodes, for a second."""
-    for job in jobs:
-        yield job.waits_at(STEP_10)
+    yield from gather(jobs)
     others = f"--exclude={','.join(sorted(HOSTS - TAKEN))}"
     jobs[0].cluster.ask("sbatch", "--partition=high", "--nodes=2", "--exclusive", others, "--wrap", "sleep 1")
 
 
-def tell(cluster: Cluster, stories: list[Story], jobs: list[Job]) -> None:
-    """All stories, side by side; then wait for the ends of all jobs."""
+def tell(cluster: Cluster, stories: dict[Story, list[Job]], jobs: list[Job]) -> None:
+    """All stories, side by side; then wait for the ends of all jobs. If a story fails, its jobs are given up."""
     deadline = time.monotonic() + SECONDS
-    cluster.look()
-    waits = {story: next(story) for story in stories}
+    waits: dict[Story, Condition] = dict.fromkeys(stories, lambda: True)
     while waits or not all(job.is_over for job in jobs):
-        for story in [story for story, has_come in waits.items() if has_come()]:
-            waits[story] = next(story, None)
-            if waits[story] is None:
-                del waits[story]
-        still = [f"{story.__name__} has not come past line {story.gi_frame.f_lineno}" for story in waits]
-        assert not (waits and all(job.is_over for job in jobs)), "\n".join([*still, *(job.fate for job in jobs)])
-        assert time.monotonic() < deadline, "\n".join(
-            [*still, cluster.ask("sinfo", "--Node", "--long"), *(job.story for job in jobs if not job.is_over)]
-        )
-        time.sleep(0.5)
         cluster.look()
+        is_late = time.monotonic() > deadline
+        for story, has_come in list(waits.items()):
+            try:
+                if has_come():
+                    waits[story] = next(story)
+                elif is_late or all(job.is_over for job in stories[story]):
+                    raise AssertionError(f"it has not come past line {story.gi_frame.f_lineno}")
+            except StopIteration:
+                del waits[story]
+            except (AssertionError, OSError, subprocess.SubprocessError) as error:
+                del waits[story]
+                for job in stories[story]:
+                    job.give_up(f"{story.__name__}: {error}")
+        for job in jobs:
+            if is_late and not job.is_over:
+                job.give_up(f"it has not ended in {SECONDS} s\n{cluster.ask('sinfo', '--Node', '--long')}")
+        time.sleep(0.5)
 
 
 @pytest.fixture(scope="module")
@@ -141,7 +156,7 @@ def jobs(
             words = ("sbatch", "--parsable", others, f"--output={name}.log", *options, f"{launcher}.sbatch")
             return Job(cluster, cluster.ask(*words, f"run.dir={name}", BAD_MOMENTS=moments), work / name)
 
-        found, stories = {}, []
+        found, stories = {}, {}
         for launcher in LAUNCHERS:
             of = {"launcher": launcher}
             found[f"whole {launcher}"] = submit(f"whole-{launcher}", USUAL, **of)
@@ -149,7 +164,7 @@ def jobs(
             found[f"stopped {launcher}"] = submit(f"stopped-{launcher}", USUAL, **of, moments=moments)
             found[f"lost {launcher}"] = submit(f"lost-{launcher}", SPARE, **of, moments=STEP_10)
             found[f"preempted {launcher}"] = submit(f"preempted-{launcher}", TAKEN, **of, moments=STEP_10)
-            stories.append(is_stopped_three_times(found[f"stopped {launcher}"]))
+            stories[is_stopped_three_times(found[f"stopped {launcher}"])] = [found[f"stopped {launcher}"]]
         one_node = ("--nodes=1", "--ntasks-per-node=2")  # where gradients are summed otherwise, to the last bits
         found["whole alone"] = submit("whole-alone", {"node3"}, *one_node)
         alone = found["alone"] = submit("alone", ALONE, *one_node, moments=STEP_10)
@@ -160,19 +175,21 @@ def jobs(
         elements = [Job(cluster, f"{array.number}_{number}", array.run_dir / str(number)) for number in range(3)]
         found |= {f"element {number}": job for number, job in enumerate(elements)}
 
-        stories.append(one_element_is_stopped(elements))
-        stories.append(lose_hosts([found[f"lost {launcher}"] for launcher in LAUNCHERS], alone))
-        stories.append(are_preempted([found[f"preempted {launcher}"] for launcher in LAUNCHERS]))
-        try:
-            tell(cluster, stories, list(found.values()))
-        finally:
-            print(*(job.story for job in found.values()), sep="\n\n")
+        lost = [found[f"lost {launcher}"] for launcher in LAUNCHERS]
+        preempted = [found[f"preempted {launcher}"] for launcher in LAUNCHERS]
+        stories[one_element_is_stopped(elements)] = elements
+        stories[lose_hosts(lost, alone)] = [*lost, alone]
+        stories[are_preempted(preempted)] = preempted
+        tell(cluster, stories, list(found.values()))
         yield found
 
 
 def assert_as_if_nothing_had_been(job: Job, whole: Job) -> None:
     """It came to its end, and its run to that of one that was never stopped."""
-    assert (job.now["JobState"], job.now["ExitCode"]) == ("COMPLETED", "0:0")
+    for one in (job, whole):
+        print(one.story)
+        assert not one.failure
+        assert (one.now["JobState"], one.now["ExitCode"]) == ("COMPLETED", "0:0")
     assert (job.summary["status"], job.summary["steps"], job.summary["world_size"]) == ("completed", STEPS, 2)
     assert job.summary["num_nodes"] == int(job.now["NumNodes"])
     assert job.summary["weights_sha256"] == whole.summary["weights_sha256"]
