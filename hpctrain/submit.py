@@ -16,7 +16,15 @@ from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.follow import follow, screen_for
-from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_rank, first_element, num_gpus, this_python
+from hpctrain.launch.slurm.resources import (
+    SlurmResources,
+    check,
+    cores_per_rank,
+    early_signal_warning,
+    first_element,
+    num_gpus,
+    this_python,
+)
 from hpctrain.launch.slurm.script import code_dir, job_dir, log_pattern, render
 from hpctrain.launch.slurm.site import Site, load_site
 from hpctrain.launch.slurm.snapshot import take_snapshot
@@ -41,12 +49,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         batch = _batch(given, site)
         script = render(batch, site)
         say(script, end="")
+        _warn(early_signal_warning(batch))
         if given.dry_run:
             return 0
         return _submit(batch, site, script, given.follow)
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
+
+
+def _warn(text: str) -> None:
+    if text:
+        print(f"hpctrain: {text}", file=sys.stderr, flush=True)
 
 
 def _parser() -> Parser:
@@ -57,9 +71,9 @@ def _parser() -> Parser:
     size.add_argument("--ranks-per-node", type=positive, metavar="N", help="default: one for each GPU, else one")
     size.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
     size.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
-    size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12")
+    size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12; 0: none")
     where = parser.add_argument_group("where")
-    where.add_argument("--site", default="", help="site profile: slurm/sites/NAME.toml, or a path")
+    where.add_argument("--site", default="", help="site profile: NAME.toml, or a path; see `hpctrain new site`")
     where.add_argument("--partition", help="instead of the site's")
     where.add_argument("--account", help="instead of the site's")
     where.add_argument("--container", default="", metavar="IMAGE", help="run in this Apptainer image")
@@ -70,9 +84,9 @@ def _parser() -> Parser:
     when.add_argument(
         "--warn-seconds",
         type=positive,
-        default=120,
+        default=0,
         metavar="N",
-        help="time for a last checkpoint before the limit (default: 120)",
+        help="time for a last checkpoint before the limit (default: 120; less for jobs under 5 minutes)",
     )
     when.add_argument("--option", action="append", default=[], metavar="OPTION", help="for sbatch: --option=--qos=a")
     when.add_argument(

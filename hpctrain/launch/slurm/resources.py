@@ -12,6 +12,10 @@ from hpctrain.job.settings import Job
 from hpctrain.launch.slurm.site import Site
 from hpctrain.layout.mesh import Mesh
 
+_WARN_SECONDS = 120
+_EARLY_SECONDS = 60  # sbatch(1), --signal: "may be sent up to 60 seconds earlier than specified"
+_MAX_WARN_SECONDS = 65535  # of sbatch
+
 
 @dataclass(frozen=True)
 class SlurmResources:
@@ -25,7 +29,7 @@ class SlurmResources:
     cores_per_rank: int = 0
     gpus_per_node: int = 0
     time: str = ""  # in Slurm's format
-    warn_seconds: int = 120  # from the request to stop to the time limit
+    warn_seconds: int = 0  # from the request to stop to the time limit; see `signal_seconds`
     array: str = ""
     dependency: str = ""
     mail: str = ""
@@ -33,6 +37,17 @@ class SlurmResources:
     python: str = "python"  # if it has a folder, this folder comes first in PATH
     log: str = ""  # its name with Slurm's %j, %A and %a
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
+
+    @property
+    def limit_seconds(self) -> int:
+        """The time limit, which Slurm rounds up to minutes; 0 if there is none, or it is the partition's default."""
+        return -(-seconds(self.time) // 60) * 60 if self.time else 0
+
+    @property
+    def signal_seconds(self) -> int:
+        """`warn_seconds`; by default two minutes, or less to leave a short job half of the time that it is sure of."""
+        half = (self.limit_seconds - _EARLY_SECONDS) // 2
+        return self.warn_seconds or (min(_WARN_SECONDS, half) if half > 0 else _WARN_SECONDS)
 
 
 def num_gpus(asked: int | None, job: Job, site: Site) -> int:
@@ -86,15 +101,30 @@ def check(batch: SlurmResources, job: Job) -> None:
         )
     if job.run.local_ranks:
         raise SettingsError(f"run.local_ranks is {job.run.local_ranks}, but Slurm starts the ranks: omit it")
-    if batch.time and seconds(batch.time) <= batch.warn_seconds:
+    if batch.warn_seconds > _MAX_WARN_SECONDS:
+        raise InputError(f"--warn-seconds is {batch.warn_seconds}, but Slurm allows at most {_MAX_WARN_SECONDS}")
+    if 0 < batch.limit_seconds <= batch.signal_seconds:
         raise InputError(
-            f"--time {batch.time} is {seconds(batch.time)} s, but the job is asked to stop {batch.warn_seconds} "
+            f"--time {batch.time} is {batch.limit_seconds} s, but the job is asked to stop {batch.signal_seconds} "
             "s before that: increase it, or reduce --warn-seconds"
         )
 
 
+def early_signal_warning(batch: SlurmResources) -> str:
+    """A warning if the request to stop may come as soon as the job starts; else empty."""
+    if not 0 < batch.limit_seconds <= batch.signal_seconds + _EARLY_SECONDS:
+        return ""
+    return (
+        f"this job may be stopped at once, each time it starts: --time {batch.time} is {batch.limit_seconds} s, it is "
+        f"asked to stop {batch.signal_seconds} s before that, and Slurm may ask up to {_EARLY_SECONDS} s earlier. "
+        "Increase --time, or reduce --warn-seconds"
+    )
+
+
 def seconds(time: str) -> int:
-    """The seconds of a time in Slurm's notation. Raises InputError for anything else."""
+    """The seconds of a time in Slurm's notation, 0 for no limit. Raises InputError for anything else."""
+    if time.upper() in ("UNLIMITED", "INFINITE", "-1"):
+        return 0
     if found := re.fullmatch(r"(\d+)-(\d+)(?::(\d+))?(?::(\d+))?", time, re.ASCII):
         days, hours, minutes, rest = (int(part or 0) for part in found.groups())
         return ((days * 24 + hours) * 60 + minutes) * 60 + rest
@@ -104,7 +134,7 @@ def seconds(time: str) -> int:
         return (hours * 60 + minutes) * 60 + rest
     raise InputError(
         f'--time "{time}" is not a time: write minutes, minutes:seconds, hours:minutes:seconds, days-hours, '
-        "days-hours:minutes or days-hours:minutes:seconds"
+        "days-hours:minutes or days-hours:minutes:seconds; 0 or UNLIMITED for no limit"
     )
 
 

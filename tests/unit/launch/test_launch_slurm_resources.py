@@ -8,7 +8,15 @@ from hypothesis import strategies as st
 
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, MeshError, SettingsError
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_rank, first_element, num_gpus, seconds
+from hpctrain.launch.slurm.resources import (
+    SlurmResources,
+    check,
+    cores_per_rank,
+    early_signal_warning,
+    first_element,
+    num_gpus,
+    seconds,
+)
 from hpctrain.launch.slurm.site import Site
 
 CPU_JOB, GPU_JOB = load_job(), load_job(None, ["run.device=cuda"])
@@ -26,10 +34,31 @@ def test_times_as_slurm_reads_them(d: int, h: int, m: int, s: int) -> None:
     assert seconds(f"{d}-{h:02d}:{m}:{s}") == d * day + h * hour + m * minute + s
 
 
-@pytest.mark.parametrize("time", ["2h", "", "1:2:3:4", "1-", "-1", "1:", "1.5", "1-2:3:4:5", " 1", "1\n", "²"])
+@pytest.mark.parametrize("time", ["2h", "", "1:2:3:4", "1-", "-2", "1:", "1.5", "1-2:3:4:5", " 1", "1\n", "²"])
 def test_other_times_are_refused_with_those_that_are_allowed(time: str) -> None:
     with pytest.raises(InputError, match="hours:minutes:seconds, days-hours"):
         seconds(time)
+
+
+@pytest.mark.parametrize("time", ["0", "0:00", "00:00:00", "0-0", "UNLIMITED", "unlimited", "INFINITE", "-1"])
+def test_a_job_without_a_time_limit(time: str) -> None:
+    batch = replace(EIGHT, time=time)
+    check(batch, CPU_JOB)
+    assert (batch.signal_seconds, early_signal_warning(batch)) == (120, "")
+
+
+@pytest.mark.parametrize(("time", "signal"), [("2", 30), ("2:01", 60), ("3", 60), ("4", 90), ("5", 120), ("1-0", 120)])
+def test_a_short_job_has_time_to_train_although_the_signal_comes_early(time: str, signal: int) -> None:
+    batch = replace(EIGHT, time=time)
+    check(batch, CPU_JOB)
+    assert (batch.signal_seconds, early_signal_warning(batch)) == (signal, "")
+
+
+def test_a_warning_time_of_ones_own_is_kept_and_questioned() -> None:
+    batch = replace(EIGHT, time="3", warn_seconds=120)
+    assert batch.signal_seconds == 120
+    assert "may be stopped at once, each time it starts: --time 3 is 180 s" in early_signal_warning(batch)
+    assert early_signal_warning(replace(batch, time="4")) == ""
 
 
 @pytest.mark.parametrize(
@@ -101,11 +130,13 @@ def test_what_fits_passes() -> None:
         (EIGHT, ["parallel.data=3"], MeshError, "--nodes 2 --ranks-per-node 4 are 8 ranks: data(3) = 3 ranks"),
         (EIGHT, ["run.local_ranks=8"], SettingsError, "run.local_ranks is 8, but Slurm starts the ranks"),
         (
-            replace(EIGHT, time="2:00"),
+            replace(EIGHT, time="2:00", warn_seconds=120),
             [],
             InputError,
             "--time 2:00 is 120 s, but the job is asked to stop 120 s before",
         ),
+        (replace(EIGHT, time="1"), [], InputError, "--time 1 is 60 s"),
+        (replace(EIGHT, time="0", warn_seconds=70000), [], InputError, "Slurm allows at most 65535"),
         (replace(EIGHT, time="2h"), [], InputError, '"2h" is not a time'),
         (
             replace(EIGHT, array="1-2"),
