@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _warn(text: str) -> None:
     if text:
-        print(f"hpctrain: {text}", file=sys.stderr, flush=True)
+        say(f"hpctrain: {text}", file=sys.stderr)
 
 
 def _parser() -> Parser:

@@ -21,6 +21,9 @@ ask_to_stop() {
 
 # A variable of the submitting shell, for tests with more ranks than cores, would keep all ranks on one node.
 [ "$PRTE_MCA_rmaps_default_mapping_policy" != :oversubscribe ] || unset PRTE_MCA_rmaps_default_mapping_policy
+# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+export SLURM_EXPORT_ENV=ALL
+unset SLURM_CLUSTERS
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.

@@ -7,6 +7,7 @@ a particular job.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from importlib import resources
 from pathlib import Path, PurePath
@@ -19,6 +20,7 @@ from hpctrain.run_dir.run_dir import RunDir
 
 _LAUNCHERS = {
     "mpirun": ["mpirun", "-n", '"${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'],
+    "srun": ["srun", "--wait=30"],
     "srun-pmix": ["srun", "--mpi=pmix", "--wait=30"],
     "srun-pmi2": ["srun", "--mpi=pmi2", "--wait=30"],
 }
@@ -31,6 +33,24 @@ _SPREAD = (
     "# A variable of the submitting shell, for tests with more ranks than cores, would keep all ranks on one node.",
     '[ "$PRTE_MCA_rmaps_default_mapping_policy" != :oversubscribe ] || unset PRTE_MCA_rmaps_default_mapping_policy',
 )
+_IN_THIS_JOB = (
+    "# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.",
+    "export SLURM_EXPORT_ENV=ALL",
+    "unset SLURM_CLUSTERS",
+)
+# See docs/decisions/pmi2.md. libfabric's provider "sockets" is deprecated, but MPICH would prefer it to "tcp".
+_SHORT_ADDRESSES = """\
+# Slurm's pmi2 plugin cuts lines after 1024 bytes. With UCX, unlike libfabric, MPICH may send longer ones.
+if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&
+    {mpichversion} 2>/dev/null | grep -q '^MPICH Device:.*ucx.*ofi'; then
+    export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=${{FI_PROVIDER:-^sockets}}
+fi"""
+_PMI_LIBRARY = """\
+# Intel MPI needs Slurm's PMI-2 library under srun. Other MPIs ignore the variable.
+slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
+for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
+    [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
+done"""
 # Options of sbatch that `--option` must not set, and the options of hpctrain.submit that do.
 _SAID_ELSEWHERE = {
     r"--job-name\b|-J": "run.name=...",
@@ -103,6 +123,21 @@ def directives(batch: SlurmResources, site: Site) -> list[str]:
     return [f"#SBATCH {_directive(option)}" for option in _options(batch, site)]
 
 
+def sbatch_arguments(batch: SlurmResources, site: Site) -> list[str]:
+    """The directives as a command line, which takes precedence over variables such as SBATCH_ACCOUNT; they do not."""
+    arguments = []
+    for option in _options(batch, site):
+        name, between, value = _split(option)
+        arguments += [name, value] if between.isspace() and value else [f"{name}{between.strip()}{value}"]
+    return arguments
+
+
+def last_option(batch: SlurmResources, site: Site, *names: str) -> str:
+    """The value that sbatch gets for the option of these names, e.g. "--partition" and "-p"; empty if there is none."""
+    values = [value for name, _, value in map(_split, _options(batch, site)) if name in names]
+    return values[-1] if values else ""
+
+
 def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The given options for sbatch."""
     said = {
@@ -126,22 +161,30 @@ def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
         for name, instead in _SAID_ELSEWHERE.items():
             if re.match(name, option):
                 raise InputError(f'"{option}": the run directory and the log depend on it, so set it with {instead}')
+        if re.match(r"--signal\b", option):
+            raise InputError(f'"{option}": the script needs its own signal; set its time with --warn-seconds')
         yield option
     # B: sends the signal only to this shell. Under mpirun the other processes include daemons, which a signal would
     # end.
-    yield f"--signal=B:USR1@{batch.warn_seconds}"
-    yield "--requeue"
+    yield f"--signal=B:USR1@{batch.signal_seconds}"
+    if "--no-requeue" not in site.options:
+        yield "--requeue"
     yield "--open-mode=append"
 
 
-def _directive(option: str) -> str:
-    """An option in the syntax of sbatch directives: in quotes, in which a backslash escapes only quotes and itself."""
+def _split(option: str) -> tuple[str, str, str]:
+    """The name of an option for sbatch, what separates its value, and the value."""
     if "\n" in option:
         raise InputError(f"an option for sbatch must be one line, but {option!r} has several")
     found = re.fullmatch(r"(-\w|--\w[\w-]*+)(=| *+(?!--))(.*)", option)
     if not found:
         raise InputError(f'"{option}" is not an option for sbatch: write one at a time, e.g. --qos=high')
-    name, between, value = found.groups()
+    return found[1], found[2], found[3]
+
+
+def _directive(option: str) -> str:
+    """An option in the syntax of sbatch directives: in quotes, in which a backslash escapes only quotes and itself."""
+    name, between, value = _split(option)
     if re.fullmatch(r"[\w%+,./:=@-]*", value):
         return option
     escaped = re.sub(r'["\\]', r"\\\g<0>", value)
@@ -158,7 +201,8 @@ def _output(log: str) -> str:
 
 def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
     """Lines of shell that make the job's Python and mpirun available."""
-    if site.launcher == "mpirun":
+    name, *options = shlex.split(site.launcher)
+    if name == "mpirun":
         yield from _SPREAD
     if site.modules:
         yield f"module load {quoted(*site.modules)}"
@@ -166,7 +210,15 @@ def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
     folder = PurePath(batch.python).parent
     if folder != PurePath("."):
         yield f"export PATH={quoted(str(folder))}:$PATH # the Python that has checked this job, and its mpirun"
-    yield from (f"export {name}={quoted(site.interface)}" for name in _INTERFACES if site.interface)
+    yield from (f"export {variable}={quoted(site.interface)}" for variable in _INTERFACES if site.interface)
+    yield from _IN_THIS_JOB
+    # A plain srun takes the site's MpiDefault, which may be pmi2.
+    plugins = re.findall(r"--mpi[= ](\S+)", " ".join([*_LAUNCHERS[name], *options]))
+    if name != "mpirun" and plugins[-1:] in ([], ["pmi2"]):
+        mpichversion = " ".join([*_container(batch, site), "mpichversion"])
+        yield _SHORT_ADDRESSES.format(mpichversion=mpichversion)
+        if not batch.container:  # which would not see the library
+            yield _PMI_LIBRARY
 
 
 def _arguments(batch: SlurmResources) -> Iterator[str]:
@@ -187,11 +239,18 @@ def _snapshot(batch: SlurmResources, site: Site) -> Iterator[str]:
 
 def launcher(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The parts of the command that starts the ranks, inside the job."""
-    yield from _LAUNCHERS[site.launcher]
-    if site.launcher != "mpirun":
+    name, *options = shlex.split(site.launcher)
+    yield from _LAUNCHERS[name]
+    if name != "mpirun":
         yield _CORES_OF_SRUN
-    elif batch.cores_per_rank > 1:
+    elif batch.cores_per_rank > 1 and not any(re.match("--?(bind-to|map-by)", option) for option in options):
         yield "--bind-to none"  # a rank may use all its cores, and not just the first
+    yield from map(quoted, options)  # last, so that they replace those of srun above
+    yield from _container(batch, site)
+
+
+def _container(batch: SlurmResources, site: Site) -> Iterator[str]:
+    """The parts of the command that runs a program in the job's container, if it has one."""
     if batch.container:
         yield "apptainer exec"
         yield from ["--nv"] if batch.gpus_per_node else []

@@ -1,18 +1,19 @@
 """Site profile: the lines of a batch script that one cluster needs and others do not.
 
-A profile is a TOML file whose keys are the fields of `Site`. `--site NAME` means slurm/sites/NAME.toml in the working
-directory, and anything that ends in .toml is a path.
+A profile is a TOML file whose keys are the fields of `Site`. `--site NAME` means NAME.toml in the working directory,
+or else in slurm/sites there; anything that ends in .toml is a path. `hpctrain new site` copies the examples in sites/.
 """
 
 from __future__ import annotations
 
 import os
 import pwd
+import shlex
 import tomllib
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
-from pydantic import Field, ValidationError
+from pydantic import AfterValidator, Field, ValidationError
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import expected, nearest, written
@@ -20,8 +21,23 @@ from hpctrain.job.problem import settings_error
 from hpctrain.job.sections.section import Section, Words
 
 SITES = Path("slurm/sites")
+_EXAMPLES = Path(__file__).with_name("sites")
+_LAUNCHERS = ("mpirun", "srun", "srun-pmix", "srun-pmi2")
+
+
+def _launch_command(text: str) -> str:
+    words = shlex.split(text)  # raises ValueError for an open quote
+    if not words or words[0] not in _LAUNCHERS or "$" in text:
+        raise ValueError(text)
+    return text
+
 
 Word = Annotated[str, Field(pattern=r"^\S*$"), Words("text without spaces")]
+LaunchCommand = Annotated[
+    str,
+    AfterValidator(_launch_command),
+    Words(f'one of {", ".join(_LAUNCHERS)}, and then any options without variables, e.g. "srun --mpi=cray_shasta"'),
+]
 
 
 class Site(Section):
@@ -37,7 +53,7 @@ class Site(Section):
         None, ge=0, description="the most that a job can ask for; not set: not known"
     )
     gpu_type: Word = Field("", description="as in --gres=gpu:TYPE:4")
-    launcher: Literal["mpirun", "srun-pmix", "srun-pmi2"] = Field("mpirun", description="command that starts the ranks")
+    launcher: LaunchCommand = Field("mpirun", description="command that starts the ranks, and its options")
     modules: list[Word] = Field([], description="environment modules to load")
     setup: list[str] = Field([], description="lines of shell after that, e.g. source .venv/bin/activate")
     interface: Word = Field("", description="network interface for TCP, e.g. ib0; empty: MPI chooses")
@@ -54,7 +70,7 @@ def load_site(name: str) -> Site:
     """
     if not name:
         return Site()
-    path = Path(name) if name.endswith(".toml") else SITES / f"{name}.toml"
+    path = Path(name) if name.endswith(".toml") else _profiles().get(name, SITES / f"{name}.toml")
     try:
         table = tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -78,12 +94,32 @@ def _folder(text: str, profile: Path) -> str:
     return folder
 
 
+def _profiles() -> dict[str, Path]:
+    """The profiles by name. One in the working directory comes first: it may be an edited copy of the other."""
+    here = (path for path in Path().glob("*.toml") if not _has_tables(path))
+    return {path.stem: path for path in (*SITES.glob("*.toml"), *here)}
+
+
+def _has_tables(path: Path) -> bool:
+    """Whether it is a job file, pyproject.toml or the like. A file that cannot be read may be a profile with a typo."""
+    try:
+        return any(isinstance(value, dict) for value in tomllib.loads(path.read_text(encoding="utf-8")).values())
+    except (OSError, ValueError):
+        return False
+
+
 def _unknown(name: str) -> str:
-    names = sorted(path.stem for path in SITES.glob("*.toml"))
+    if Path(f"{name}.toml").is_file():
+        return f"{name}.toml is not a site profile: it has [tables], as a job file does; `hpctrain new site` lists some"
+    names = sorted(_profiles())
     meant = nearest(name, names)
     hint = f" (did you mean {meant}?)" if meant else ""
     there = f"there are {', '.join(names)}" if names else "there are none"
-    return f'unknown site "{name}"{hint}: in {SITES.absolute()} {there}; or use the path of a .toml file'
+    example = name if name in {path.stem for path in _EXAMPLES.glob("*.toml")} else "plain"
+    return (
+        f'unknown site "{name}"{hint}: in {Path.cwd()} {there}. `hpctrain new site {example}` writes {example}.toml '
+        "there for you to edit, and `hpctrain new site` lists the examples; or use the path of a .toml file"
+    )
 
 
 def _problem(key: str, value: object) -> str:

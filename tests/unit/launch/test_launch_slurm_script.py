@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hpctrain.errors import InputError
 from hpctrain.launch.slurm.resources import SlurmResources
-from hpctrain.launch.slurm.script import code_dir, job_dir, log_pattern, render
+from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, launcher, log_pattern, render, sbatch_arguments
 from hpctrain.launch.slurm.site import Site
 
 ROOT = Path(__file__).parents[3]
@@ -211,6 +211,32 @@ def test_options_of_a_site_are_options() -> None:
     assert list(options_in(script))[1:-3] == [
         *("--exclusive", "-C", "cpu", "-Ccpu", "--mem", "4G", "--comment=my run", "--exclude=n[1-2]")
     ]
+    assert sbatch_arguments(SlurmResources(), Site(options=written)) == list(options_in(script))
+
+
+def test_a_site_may_forbid_requeuing() -> None:
+    assert "--requeue" not in sbatch_arguments(SlurmResources(), Site(options=["--no-requeue"]))
+
+
+@pytest.mark.parametrize("option", ["-Mb", "-M b", "--clusters=b", "--clusters b"])
+def test_the_last_value_of_an_option(option: str) -> None:
+    assert last_option(DIGITS, Site(options=["-M a", option, "--cluster-constraint=c"]), "--clusters", "-M") == "b"
+
+
+@pytest.mark.parametrize(
+    ("written", "command"),
+    [
+        ("srun", "srun --wait=30 CORES"),
+        ("srun --mpi=cray_shasta --comment 'a; b'", "srun --wait=30 CORES --mpi=cray_shasta --comment 'a; b'"),
+        ("srun-pmix --cpu-bind=cores", "srun --mpi=pmix --wait=30 CORES --cpu-bind=cores"),
+        ("mpirun --mca pml ucx", "mpirun -n TASKS --bind-to none --mca pml ucx"),
+        ("mpirun --bind-to numa", "mpirun -n TASKS --bind-to numa"),
+    ],
+)
+def test_a_launcher_with_options(written: str, command: str) -> None:
+    command = command.replace("CORES", "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}")
+    command = command.replace("TASKS", '"${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"')
+    assert " ".join(launcher(replace(DIGITS, cores_per_rank=4), Site(launcher=written))) == command
 
 
 @pytest.mark.parametrize(
@@ -221,6 +247,7 @@ def test_options_of_a_site_are_options() -> None:
         ("qos=a", "is not an option for sbatch"),
         ("", "is not an option"),
         ("--array=0-3", "set it with --array"),
+        ("--signal=TERM@30", "set its time with --warn-seconds"),
         ("-J other", "set it with run.name"),
     ],
 )

@@ -36,9 +36,20 @@ def test_by_name_and_by_path() -> None:
     assert load_site("./there.toml") == Site(gpus_per_node=4)
 
 
+def test_a_profile_in_the_working_directory_comes_first_but_a_job_file_does_not() -> None:
+    Path("gpu.toml").write_text('[run]\ndevice = "cuda"')
+    assert "gpu.toml is not a site profile" in complaint("gpu")
+    Path("slurm/sites/gpu.toml").write_text('partition = "example"')
+    assert load_site("gpu").partition == "example"
+    Path("gpu.toml").write_text('partition = "mine"')
+    assert load_site("gpu").partition == "mine"
+    Path("gpu.toml").write_text("partition = mine")
+    assert complaint("gpu").startswith("gpu.toml: Invalid value")
+
+
 @pytest.mark.parametrize("path", SITES, ids=lambda path: path.stem)
 def test_the_profiles_in_the_repository_can_be_read(path: Path) -> None:
-    assert load_site(str(path)).launcher in ("mpirun", "srun-pmix", "srun-pmi2")
+    assert load_site(str(path)).launcher.startswith(("mpirun", "srun"))
 
 
 def test_the_plain_profile_shows_every_key_with_its_default() -> None:
@@ -71,13 +82,19 @@ def test_an_unknown_site_is_told_with_those_there_are() -> None:
     told = complaint("jewels")
     assert 'unknown site "jewels" (did you mean juwels?)' in told
     assert "juwels, lumi" in told
+    assert "`hpctrain new site plain` writes plain.toml" in told
+    assert "`hpctrain new site cray` writes cray.toml" in complaint("cray")
+    assert "slurm/sites" not in told
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         ("partitoin = 'a'", "unknown key partitoin (did you mean partition?); a site profile has partition, account"),
-        ("launcher = 'srun'", 'launcher is "srun", but must be one of "mpirun", "srun-pmix", "srun-pmi2"'),
+        ("launcher = 'aprun'", 'launcher is "aprun", but must be one of mpirun, srun, srun-pmix, srun-pmi2, and then'),
+        ("launcher = ''", "but must be one of mpirun"),
+        ('launcher = "srun \'"', "but must be one of mpirun"),
+        ("launcher = 'srun -c $CORES'", "options without variables"),
         ("gpus_per_node = 'four'", 'gpus_per_node is "four", but must be a whole number, at least 0'),
         ("partition = 'a b'", 'partition is "a b", but must be text without spaces'),
         ("threads_per_core = 3", "threads_per_core is 3, but must be a whole number, at least 0 and at most 2"),

@@ -11,6 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.launch.slurm.resources import SlurmResources
+from hpctrain.launch.slurm.script import render
+from hpctrain.launch.slurm.site import Site
+
 SCRIPT = Path(__file__).parents[3] / "slurm" / "train.sbatch"
 SECONDS = 60
 
@@ -29,6 +33,7 @@ class Cluster:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.script = SCRIPT
         (folder / "bin").mkdir()
         self.program("scontrol", 'echo "$@" >>scontrol.log')
 
@@ -48,7 +53,7 @@ class Cluster:
         }
         with open(self.folder / "log", "ab") as log:
             return subprocess.Popen(
-                ["bash", str(SCRIPT), *arguments], env=environment, cwd=self.folder, stdout=log, stderr=log
+                ["bash", str(self.script), *arguments], env=environment, cwd=self.folder, stdout=log, stderr=log
             )
 
     def run(self, mpirun: str, *arguments: str, **slurm: str) -> int:
@@ -191,6 +196,48 @@ def test_where_all_nodes_answer_a_failure_is_a_failure(cluster: Cluster, mpirun:
     assert cluster.run(mpirun, SLURM_JOB_NUM_NODES="3") == code
     assert cluster.said("waited") == []
     assert len(cluster.said("probed")) == (0 if code == 2 else 1)  # bad input is no matter of nodes
+
+
+def seen_by_srun(cluster: Cluster, launcher: str, words: str, **slurm: str) -> str:
+    """These words of shell, as the launcher of such a site expands them."""
+    cluster.script = cluster.folder / "site.sbatch"
+    cluster.script.write_text(render(SlurmResources(), Site(launcher=launcher)))
+    cluster.program("srun", f"{MPIRUN}echo {words} >seen; says completed")
+    assert cluster.start(**{"SLURM_JOB_NUM_NODES": "2", **slurm}).wait(SECONDS) == 0
+    return cluster.said("seen")[0]
+
+
+@pytest.mark.parametrize(
+    ("launcher", "device", "slurm", "network"),
+    [
+        ("srun-pmi2", "ch4:ucx ofi", {}, "ofi ^sockets"),
+        ("srun", "ch4:ucx ofi", {"FI_PROVIDER": "verbs"}, "ofi verbs"),
+        ("srun --mpi pmi2", "ch4:ucx,ofi", {}, "ofi ^sockets"),
+        ("srun-pmi2", "ch4:ucx ofi", {"MPIR_CVAR_CH4_NETMOD": "ucx"}, "ucx"),
+        ("srun-pmi2", "ch4:ucx ofi", {"SLURM_JOB_NUM_NODES": "1"}, ""),
+        ("srun-pmi2", "ch4:ucx", {}, ""),  # would refuse to start with ofi
+        ("srun --mpi=cray_shasta", "ch4:ucx ofi", {}, ""),
+    ],
+)
+def test_under_pmi2_mpich_avoids_ucx_if_it_can(
+    cluster: Cluster, launcher: str, device: str, slurm: dict[str, str], network: str
+) -> None:
+    cluster.program("mpichversion", f"echo 'MPICH Version:      5.0.2'; echo 'MPICH Device:       {device}'")
+    assert seen_by_srun(cluster, launcher, "$MPIR_CVAR_CH4_NETMOD $FI_PROVIDER", **slurm) == network
+
+
+def test_intel_mpi_is_told_the_pmi_library_of_slurm(cluster: Cluster) -> None:
+    assert seen_by_srun(cluster, "srun-pmi2", "$I_MPI_PMI_LIBRARY") == ""
+    library = cluster.folder / "lib64" / "libpmi2.so.0"
+    library.parent.mkdir()
+    library.touch()
+    assert library.samefile(seen_by_srun(cluster, "srun-pmi2", "$I_MPI_PMI_LIBRARY"))
+    assert seen_by_srun(cluster, "srun-pmi2", "$I_MPI_PMI_LIBRARY", I_MPI_PMI_LIBRARY="/mine.so") == "/mine.so"
+
+
+def test_variables_of_the_login_node_do_not_mislead_the_job(cluster: Cluster) -> None:
+    login = {"SLURM_EXPORT_ENV": "NONE", "SLURM_CLUSTERS": "default"}
+    assert seen_by_srun(cluster, "srun", "$SLURM_EXPORT_ENV $SLURM_CLUSTERS", **login) == "ALL"
 
 
 # A rank that takes its time to start. (In Python: a shell cannot listen to what was ignored when it was started.)

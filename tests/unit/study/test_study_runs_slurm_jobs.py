@@ -88,6 +88,9 @@ def test_a_script_can_be_read(tmp_path: Path) -> None:
         "module load mpi/5",
         "source venv",
         "export PATH=/venv/bin:$PATH # the Python that has checked this job, and its mpirun",
+        "# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.",
+        "export SLURM_EXPORT_ENV=ALL",
+        "unset SLURM_CLUSTERS",
         "exec python -m hpctrain.study continue 'out dir' --ranks 8",
     ]
 

@@ -33,6 +33,19 @@ source .venv/bin/activate
 export OMPI_MCA_btl_tcp_if_include=ib0
 export FI_TCP_IFACE=ib0
 export NCCL_SOCKET_IFNAME=ib0
+# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+export SLURM_EXPORT_ENV=ALL
+unset SLURM_CLUSTERS
+# Slurm's pmi2 plugin cuts lines after 1024 bytes. With UCX, unlike libfabric, MPICH may send longer ones.
+if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&
+    mpichversion 2>/dev/null | grep -q '^MPICH Device:.*ucx.*ofi'; then
+    export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=${FI_PROVIDER:-^sockets}
+fi
+# Intel MPI needs Slurm's PMI-2 library under srun. Other MPIs ignore the variable.
+slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
+for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
+    [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
+done
 
 set -- jobs/digits_cnn.toml "$@"
 

@@ -26,6 +26,10 @@ ask_to_stop() {
     asking=$!
 }
 
+# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.
+export SLURM_EXPORT_ENV=ALL
+unset SLURM_CLUSTERS
+
 set -- jobs/digits_cnn.toml run.device=cuda "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
