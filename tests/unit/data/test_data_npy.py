@@ -14,6 +14,7 @@ import pytest
 from hpctrain.data.sources.npy import open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
+from hpctrain.system_calls import FileMapping
 
 Open = Callable[..., Any]
 X = np.random.default_rng(0).normal(size=(12, 3, 2)).astype(np.float32)
@@ -29,8 +30,15 @@ def check(source: Any) -> None:
     assert source.read(ROWS[:0])[0].shape == (0, 3, 2)
 
 
+@pytest.fixture(autouse=True)
+def _small_files_are_mapped_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.data.sources.files._SMALL_BYTES", 0)
+
+
 def is_mapped(array: Any) -> bool:
-    return isinstance(array, np.memmap) or (isinstance(array, np.ndarray) and is_mapped(array.base))
+    while isinstance(array, np.ndarray):
+        array = array.base
+    return isinstance(array, FileMapping)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +164,7 @@ def test_files_that_are_something_else(tmp_path: Path) -> None:
         open_source(SourceOptions(str(tmp_path / "x.npy")))
     np.save(tmp_path / "x.npy", X)
     (tmp_path / "x.npy").write_bytes((tmp_path / "x.npy").read_bytes()[:-9])
-    with pytest.raises(DataError, match=r"x.npy cannot be read: mmap length"):
+    with pytest.raises(DataError, match=r"x.npy cannot be read: its header specifies 416 bytes, but it has 407"):
         open_source(SourceOptions(str(tmp_path / "x.npy")))
 
 
