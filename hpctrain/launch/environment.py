@@ -263,6 +263,15 @@ def slurm_job_id(environ: Mapping[str, str] = os.environ) -> str | None:
     return environ.get("SLURM_JOB_ID")
 
 
+def sbatch_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """The environment for a new job. Inside another job it lacks that one's variables, which srun takes as options."""
+    if slurm_job_id(environ) is None:
+        return dict(environ)
+    of_job = ("SLURM_", "SLURMD_", "PMI_", "PMIX_RANK", "PMIX_NAMESPACE", "PMIX_SERVER_", "PALS_")
+    of_site = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_ACCOUNT", "SLURM_HINT", "SLURM_MPI_TYPE")
+    return {name: value for name, value in environ.items() if name.startswith(of_site) or not name.startswith(of_job)}
+
+
 def slurm_restarts(environ: Mapping[str, str] = os.environ) -> int:
     """How often Slurm has started this job again, after a preemption or the loss of a node."""
     return _number(environ.get("SLURM_RESTART_COUNT")) or 0
