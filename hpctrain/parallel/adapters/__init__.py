@@ -20,9 +20,11 @@ def trainable_of(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callab
     something else on several ranks.
     """
     if is_torch(model):
+        from hpctrain.parallel.adapters.torch_gradients import check_torch_version
         from hpctrain.parallel.adapters.torch_parameters import refuse_token_counts
         from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 
+        check_torch_version()
         ranks = RankGroup(plan.world.rank, plan.world.size, plan.world.comm.gather_objects)
         ranks.each(lambda: refuse_token_counts(model, plan))  # stages have different layers
         return TorchTrainable(model, optimizers, plan, warn)

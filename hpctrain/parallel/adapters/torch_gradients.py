@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 import torch
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import EnvironmentProblem, ModelError
 from hpctrain.parallel.adapters.torch_gradient_errors import CHANGED, OTHER_DTYPE, OVERWRITTEN
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.parallel.adapters.torch_temporary_gradients import (
@@ -20,6 +20,14 @@ from hpctrain.parallel.adapters.torch_temporary_gradients import (
 )
 from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.trainable import Bucket
+
+
+def check_torch_version() -> None:
+    """Raise EnvironmentProblem for a torch that is too old, as that of a cluster's module may be: pip never saw it."""
+    if not hasattr(torch._C, "_storage_Use_Count"):  # which CUDA builds had earlier
+        raise EnvironmentProblem(
+            f'torch {torch.__version__} is too old: load a module with 2.8 or newer, or pip install "torch>=2.8"'
+        )
 
 
 class Gradients(Protocol):
