@@ -12,6 +12,7 @@ from hpctrain.errors import DeadlockError, SettingsError
 from hpctrain.launch.cores import set_threads, share_of_cores, usable_cores
 from hpctrain.launch.environment import Launcher, detect_launcher, local_process, prepare, remember_threads, tuning_file
 from hpctrain.launch.mismatch import check_before_start, check_world
+from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.startup import Startup
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
 
@@ -108,6 +109,7 @@ def join(
     file.
     """
     startup, launcher = Startup(), detect_launcher()
+    raise_open_files_limit()
     preparation = prepare(launcher, threads)
     from hpctrain.collectives.group import Group  # these import NumPy, which reads its threads from the environment
     from hpctrain.comm.connect import connect
