@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import _thread
+import gc
+import os
+import resource
 import threading
 import time
 from collections.abc import Iterator
@@ -333,6 +336,26 @@ def test_buckets_of_ddp_are_added_up_where_they_lie(is_known_to_numpy: bool) -> 
             assert (arrays[0] == arrays[-1]).all()
     assert model.weight.grad is not None
     assert model.weight.grad.is_shared() != bool(arrays)
+
+
+def test_buckets_of_ddp_leave_half_of_the_open_files() -> None:
+    rank, size, num_buckets = dist.get_rank(), dist.get_world_size(), 12
+    model = torch.nn.Module()
+    model.weights = torch.nn.ParameterList(torch.zeros(PIECE_BYTES // 4 + 1) for _ in range(num_buckets))
+    model.forward = lambda factor: sum(factor * weights.sum() for weights in model.weights)
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.1, gradient_as_bucket_view=True)
+    gc.collect()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (2 * (len(os.listdir("/proc/self/fd")) + 4), limits[1]))
+    try:
+        for _ in range(4):
+            model.zero_grad()
+            wrapped(float(rank)).backward()
+            for weights in model.weights:
+                torch.testing.assert_close(weights.grad, torch.full_like(weights, (size - 1) / 2))
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert 0 < sum(weights.grad.is_shared() for weights in model.weights) < num_buckets
 
 
 def test_a_thread_without_frames_of_python() -> None:

@@ -8,12 +8,14 @@ address.
 from __future__ import annotations
 
 import os
+import resource
 import sys
 from contextlib import suppress
 
 import torch
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from hpctrain.collectives import node_collectives
 from hpctrain.collectives.node_collectives import NOT_OPEN, OpenArray
 from hpctrain.comm.shared_memory import SHM
 
@@ -47,7 +49,9 @@ def _shared(tensor: torch.Tensor) -> OpenArray:
     """Move a tensor, with all its views, into shared memory, if possible."""
     storage = tensor.untyped_storage()
     is_whole = tensor.is_cpu and tensor.is_contiguous() and storage.nbytes() == tensor.nbytes
-    if is_whole and storage.resizable() and _has_room(2 * tensor.nbytes):  # no NumPy array uses it
+    is_movable = is_whole and storage.resizable()  # no NumPy array uses it
+    is_long = tensor.nbytes > node_collectives.PIECE_BYTES  # shorter ones are copied anyway
+    if is_movable and is_long and _has_room(2 * tensor.nbytes) and _has_descriptors():
         with suppress(RuntimeError):  # there is no room for it any more
             descriptor, _ = storage._share_fd_cpu_()
             return OpenArray(f"/proc/{os.getpid()}/fd/{descriptor}")
@@ -58,3 +62,8 @@ def _has_room(num_bytes: int) -> bool:
     """Whether shared memory is large enough; containers often have only 64 MiB."""
     system = os.statvfs(SHM)
     return system.f_bavail * system.f_frsize > num_bytes
+
+
+def _has_descriptors() -> bool:
+    """Whether less than half of the limit of open files is used: torch keeps one open for each shared tensor."""
+    return 2 * len(os.listdir("/proc/self/fd")) < resource.getrlimit(resource.RLIMIT_NOFILE)[0]
