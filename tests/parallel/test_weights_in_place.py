@@ -92,6 +92,16 @@ def test_a_change_that_all_ranks_make_counts_once(nodes: Group, settings: dict[s
             torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.parametrize("settings", [{}, {"shard": "optimizer"}], ids=["default", "sharded"])
+def test_several_ranks_may_own_parts_of_a_page(
+    nodes: Group, settings: dict[str, object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on a machine with pages of 64 KiB."""
+    monkeypatch.setattr("hpctrain.parallel.weight_partition._GRAIN_BYTES", 256)
+    for change in (decay, shrink_a_row):
+        test_a_change_that_all_ranks_make_counts_once(nodes, settings, change)
+
+
 def test_a_model_of_numpy_layers_may_be_changed_too(nodes: Group) -> None:
     kind = Model(kind="mlp", hidden=[70])
     alone, together = [build_nn(kind, np, input_shape=(40,), num_outputs=3, seed=0, dtype="float64") for _ in range(2)]

@@ -44,6 +44,23 @@ def test_the_end_of_a_rank_without_a_launcher_is_noticed() -> None:
     assert memory.ending(0) is None
 
 
+def test_watching_many_ranks_holds_no_descriptor() -> None:
+    memory = MappedMemory(create(8), 8)
+    before = set(os.listdir("/proc/self/fd"))
+    for rank in range(8):
+        memory.watch(rank, os.getpid())
+        assert memory.ending(rank) is None
+    assert set(os.listdir("/proc/self/fd")) <= before
+
+
+def test_a_rank_whose_parent_has_not_waited_for_it_has_ended() -> None:
+    memory = MappedMemory(create(2), 2)
+    with subprocess.Popen(["true"]) as process:
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        memory.watch(1, process.pid)
+        assert describe_exit(memory.ending(1) or 0) == "has ended"
+
+
 def test_two_that_map_it_see_the_same() -> None:
     descriptor = create(2)
     one, other = MappedMemory(descriptor, 2), MappedMemory(descriptor, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
@@ -64,3 +65,38 @@ def test_a_message_that_its_sender_has_given_up_is_no_wrong_number() -> None:
 
     with pytest.raises(CommunicationError, match="rank 0 closed the connection"):
         run(2, rank)
+
+
+def test_any_number_of_messages_in_progress_holds_one_descriptor() -> None:
+    def rank(comm: Communicator) -> int:
+        messages = NodeMessages(comm, comm)
+        comm.barrier()
+        before = len(os.listdir("/proc/self/fd"))
+        comm.barrier()
+        found = np.empty(1, int)
+        for tag in range(100):
+            messages.send(np.array([tag]), 1 - comm.rank, tag)
+        for tag in range(100):
+            messages.recv(found, 1 - comm.rank, tag)
+            assert found[0] == tag
+        comm.barrier()
+        added = len(os.listdir("/proc/self/fd")) - before
+        messages.close()
+        return added
+
+    assert max(run(2, rank)) <= 2 + 1  # both ranks are in this process, and one may just be listing it
+
+
+def test_another_file_at_the_path_of_the_sender_is_not_read() -> None:
+    def rank(comm: Communicator) -> None:
+        messages = NodeMessages(comm, comm)
+        if comm.rank == 0:
+            messages._file = shared_memory.GrowingFile(shared_memory.anonymous, "a test")
+            messages._file.identity = "0:0"
+            messages.send(np.ones(3), 1, 0)
+        else:
+            with pytest.raises(CommunicationError, match=r"message of rank 0 .* is another file here"):
+                messages.recv(np.empty(3), 0, 0)
+        messages.close()
+
+    run(2, rank)

@@ -7,13 +7,18 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from hpctrain.comm import shared_memory
+from hpctrain.comm.local import rendezvous
 from hpctrain.comm.local.communicator import LocalCommunicator
 from hpctrain.comm.shared_memory import map_shared, shared_segments
-from hpctrain.errors import SharedMemoryError
+from hpctrain.comm.window import SharedLocks
+from hpctrain.errors import EnvironmentProblem, SharedMemoryError
 
 
 def test_all_ranks_learn_that_one_cannot_map_it(on_ranks: Callable) -> None:
@@ -34,15 +39,58 @@ def test_all_ranks_learn_that_one_cannot_map_it(on_ranks: Callable) -> None:
     )
 
 
-def test_a_limit_on_address_space_is_told_with_its_size() -> None:
+@pytest.mark.parametrize(
+    ("limit", "expected"),
+    [
+        (
+            "setrlimit(RLIMIT_AS, (2**30, 2**30))",
+            "Cannot allocate memory to map 1,024.0 MiB (ulimit -v allows a process 1,024.0 MiB: raise it)",
+        ),
+        ("setrlimit(RLIMIT_NOFILE, (3, 3))", "(ulimit -n allows a process 3 open files: raise it)"),
+        ("setrlimit(RLIMIT_FSIZE, (2**20, 2**20))", "(ulimit -f allows a process 1.0 MiB: raise it)"),
+    ],
+)
+def test_a_limit_of_the_process_is_told_with_its_size(limit: str, expected: str) -> None:
     program = (
-        "import resource\n"
-        "from hpctrain.comm.shared_memory import shared_segments\n"
+        "from resource import *\n"
+        "from hpctrain.comm.shared_memory import SharedMemoryError, anonymous, shared_segments\n"
         "from hpctrain.comm.solo import Solo\n"
-        "resource.setrlimit(resource.RLIMIT_AS, (2**30, 2**30))\n"
-        "shared_segments(Solo(), 2**30, 'weights')"
+        f"{limit}\n"
+        "try: shared_segments(Solo(), 2**30, 'weights', [anonymous])\n"
+        "except SharedMemoryError as error: print(error)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    expected = "Cannot allocate memory to map 1,024.0 MiB (ulimit -v allows a process 1,024.0 MiB: raise it)"
-    assert done.stderr.count(expected) == 1, done.stderr
-    assert "SharedMemoryError" in done.stderr
+    assert expected in done.stdout, done.stderr
+
+
+def test_the_limit_of_mappings_is_named(on_ranks: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mapping(descriptor: int, num_bytes: int) -> np.ndarray:
+        raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+
+    (tmp_path / "max_map_count").write_text("10\n")
+    monkeypatch.setattr(shared_memory, "_MAX_MAP_COUNT", tmp_path / "max_map_count")
+    with pytest.raises(SharedMemoryError, match=r"vm\.max_map_count .* comm\.bucket_bytes"):
+        on_ranks(1, lambda comm: shared_segments(comm, 1, "weights", mapping=mapping))
+
+
+def test_locks_are_not_taken_on_another_file(
+    on_ranks: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In another PID namespace, the path of rank 0 leads to a file of some other process."""
+    anonymous = shared_memory.anonymous
+
+    def elsewhere() -> tuple[int, str]:
+        (tmp_path / "other").touch()
+        return anonymous()[0], str(tmp_path / "other")
+
+    monkeypatch.setattr(shared_memory, "anonymous", elsewhere)
+    first, second = on_ranks(2, SharedLocks)
+    assert os.path.sameopenfile(first._descriptor, second._descriptor)
+
+
+def test_ranks_of_another_launcher_do_not_map_another_file(tmp_path: Path) -> None:
+    (tmp_path / "other").touch()
+    values = {"memory": f"{rendezvous._machine()} 0:0 {tmp_path / 'other'}", "rank/0": "1 "}
+    store = SimpleNamespace(set=values.__setitem__, get=lambda key: values[key].encode())
+    with pytest.raises(EnvironmentProblem, match=r"rank 1 does not reach the memory of rank 0: .* another file"):
+        rendezvous.meet(store, 1, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,3 +41,14 @@ def test_the_owners_of_a_slice_bring_it_together_on_every_node(length: int, node
         assert sorted(found) == list(range(slices[local_rank].start, slices[local_rank].stop))
         sizes = [cuts[owner].stop - cuts[owner].start for owner in shards.owners]
         assert max(sizes) - min(sizes) <= 1
+
+
+@pytest.mark.parametrize("page_bytes", [4096, 65536])
+def test_all_ranks_of_a_large_node_update_whatever_the_page_size(
+    page_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mmap.PAGESIZE", page_bytes)
+    length = 2**20  # 4 MiB
+    expected = [slice(rank * 4096, (rank + 1) * 4096) for rank in range(256)]
+    assert NodeSlices(0, 256, 256).all_owned(length, 4) == expected
+    assert NodeShards.of(0, Topology((0,) * 256)).all_owned(length, 4) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import queue
 import subprocess
 import threading
@@ -10,6 +11,8 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
+from hpctrain.comm.system_calls import pidfd_open
+from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.resilience import peers
 from hpctrain.resilience.peers import PeerWatch, has_reported
 
@@ -51,6 +54,18 @@ def test_a_rank_that_was_killed_is_named(other: subprocess.Popen) -> None:
     other.kill()
     assert f"rank 5 of 8 (process {other.pid}) on " in str(losses.get(timeout=60))
     assert node.words[0][0] > 0  # so that nobody else reports the end of this one
+
+
+def test_a_process_with_many_open_files_notices_too(other: subprocess.Popen, monkeypatch: pytest.MonkeyPatch) -> None:
+    def open_high(pid: int) -> int:
+        with open(pidfd_open(pid), "rb", buffering=0) as low:
+            return fcntl.fcntl(low, fcntl.F_DUPFD_CLOEXEC, 1024)
+
+    raise_open_files_limit()
+    monkeypatch.setattr(peers, "pidfd_open", open_high)
+    losses, _ = watch(Node(other.pid))
+    other.kill()
+    assert "rank 5 of 8" in str(losses.get(timeout=60))
 
 
 @pytest.mark.parametrize("who", [0, 1])
