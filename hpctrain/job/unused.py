@@ -86,6 +86,21 @@ REPLACES: Mapping[str, str] = {
 }
 """Settings that, if they are set, make another one ineffective."""
 
+_ONLY_NOTED = frozenset(
+    f"{section}.{key}"
+    for section, keys in {
+        "data": ("scale", "normalize_per", "context"),
+        "model": ("channels", "kernel_size", "hidden", "dropout", "width", "layers", "heads"),
+        "training": ("micro_batches",),
+        "optimizer": ("momentum", "beta1", "beta2", "alpha", "eps"),
+        "schedule": ("step_size", "gamma", "final_factor"),
+        "comm": ("tuning_file", "verify_action"),
+    }.items()
+    for key in keys
+)
+"""Settings that a release accepted where they have no effect: they get a note, and others are refused."""
+_ONLY_NOTED_MODELS = ("cnn", "mlp", "transformer")  # the built-in models of that release
+
 _INSTEAD = {
     "model.noise": "model.dropout drops hidden activations",
     "training.micro_batches": "training.accumulate cuts a batch to save memory, parallel.micro_batches for a pipeline",
@@ -103,23 +118,32 @@ def missing_kind(name: str, value_of: Callable[[str], Any]) -> tuple[str, Sequen
 
 
 def unused(job: Job) -> Iterator[Problem]:
-    """Settings that would have no effect. Default values and empty lists are ignored."""
+    """Settings that are refused because they would have no effect. Default values and empty lists are ignored."""
     for name, other, reason in _without_meaning(job):
-        if _value(job, name) not in (default_of(name), []):
-            advice = "pass it in model.options" if other == "model.factory" else "change that"
+        if _is_set(job, name) and not _is_only_noted(job, name):
+            advice = "pass it there" if other == "model.factory" else "change that"
             yield Problem((name, other), f"{reason}: {advice}, or omit it")
 
 
 def notes_on_unused(job: Job) -> tuple[str, ...]:
-    """Notes on settings without effect that a job sets to their default values.
+    """Notes on settings without effect that are not refused.
 
-    If all settings of a section are given, a program probably wrote them, and there is no note.
+    If all settings of a section are given, a program probably wrote them, and those at their defaults get no note.
     """
     return tuple(
         f"{reason}: it has no effect"
         for name, _, reason in _without_meaning(job)
-        if _value(job, name) == default_of(name) and name in _given(job)
+        if _is_set(job, name) or (_value(job, name) == default_of(name) and name in _given(job))
     )
+
+
+def _is_set(job: Job, name: str) -> bool:
+    return _value(job, name) not in (default_of(name), [])
+
+
+def _is_only_noted(job: Job, name: str) -> bool:
+    is_of_newer_model = name.startswith("model.") and not job.model.factory and job.model.kind not in _ONLY_NOTED_MODELS
+    return name in _ONLY_NOTED and not is_of_newer_model
 
 
 def _without_meaning(job: Job) -> Iterator[tuple[str, str, str]]:
@@ -131,7 +155,7 @@ def _without_meaning(job: Job) -> Iterator[tuple[str, str, str]]:
             kinds = f"{fit[0]} or more" if isinstance(fit, range) else " or ".join(map(_words, fit))
             reason = f"{name} only works with {other}={kinds}, but {other} is {value_in_words(job, other)}"
             if other == "model.factory":
-                reason = f"{name} only works with built-in models, not with model.factory"
+                reason = f"{name} only works with built-in models, not with model.factory, which gets model.options"
             yield name, other, "; ".join(filter(None, (reason, _INSTEAD.get(name))))
 
 

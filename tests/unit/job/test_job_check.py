@@ -143,12 +143,6 @@ def test_possible_combinations(overrides: str) -> None:
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (
-            "optimizer.name=sgd optimizer.momentum=0.9",
-            "only works with optimizer.name=momentum or nesterov or muon, but optimizer.name is sgd",
-        ),
-        ("schedule.gamma=0.5", "schedule.gamma only works with schedule.name=step, but schedule.name is cosine"),
-        ("schedule.name=constant schedule.final_factor=0.1", "only works with schedule.name=cosine"),
         ("data.source=stdlib model.kind=lstm model.layers=2", "model.layers only works with model.kind=transformer"),
         (
             "model.kind=lstm model.width=32",
@@ -157,15 +151,9 @@ def test_possible_combinations(overrides: str) -> None:
         ("model.kind=mlp model.norm=image", "model.norm only works with model.kind=cnn or unet, but model.kind is mlp"),
         ("model.tied=true", "model.tied only works with model.kind=transformer, but model.kind is cnn"),
         (
-            "training.micro_batches=4",
-            "with training.reproducible=true, but training.reproducible is false; training.acc",
-        ),
-        ("model.factory=a:b model.hidden=[8]", "not with model.factory: pass it in model.options"),
-        (
             "data.source=stdlib model.kind=transformer model.capacity=2.0",
             "only works with model.experts=2 or more, but model.experts is 1",
         ),
-        ("comm.verify_action=resync", "only works with comm.verify_every=1 or more, but comm.verify_every is 0"),
         (
             "parallel.num_servers=2",
             "only works with parallel.strategy=parameter_server, but parallel.strategy is all_reduce",
@@ -176,6 +164,31 @@ def test_possible_combinations(overrides: str) -> None:
 def test_settings_that_would_do_nothing(overrides: str, message: str) -> None:
     with pytest.raises(SettingsError, match=re.escape(message)):
         load_job(None, overrides.split())
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        (
+            "optimizer.name=sgd optimizer.momentum=0.9",
+            "only works with optimizer.name=momentum or nesterov or muon, but optimizer.name is sgd",
+        ),
+        ("schedule.gamma=0.5", "schedule.gamma only works with schedule.name=step, but schedule.name is cosine"),
+        ("schedule.name=constant schedule.final_factor=0.1", "only works with schedule.name=cosine"),
+        (
+            "training.micro_batches=4",
+            "with training.reproducible=true, but training.reproducible is false; training.acc",
+        ),
+        ("model.factory=a:b model.hidden=[8]", "not with model.factory, which gets model.options"),
+        ("comm.verify_action=resync", "only works with comm.verify_every=1 or more, but comm.verify_every is 0"),
+        ("data.source=stdlib model.kind=transformer data.scale=2", "data.scale only works with data.source=csv"),
+        ("model.kind=mlp model.channels=[8]", "model.channels only works with model.kind=cnn or unet"),
+    ],
+)
+def test_settings_without_effect_that_a_release_accepted_get_a_note(overrides: str, message: str) -> None:
+    (note,) = notes_on_unused(load_job(None, overrides.split()))
+    assert message in note
+    assert note.endswith("it has no effect")
 
 
 def test_what_a_file_says_of_a_kind_goes_with_it(folder: Path) -> None:
