@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ _PACKAGE = Path(__file__).parents[2]
 def take_snapshot(target: Path, job: str) -> None:
     """Copy to `target` the Python files below the working directory, hpctrain itself, and the job file, if any.
 
-    In a git repository those that git ignores are left out. Raises OSError.
+    Python environments are left out, and in a git repository the files that git ignores. Raises OSError.
     """
     target.mkdir(parents=True)
     for path in _python_files(target):
@@ -30,16 +31,27 @@ def _python_files(target: Path) -> Iterator[Path]:
     """Paths relative to the working directory."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", "*.py"]
     try:
-        done = subprocess.run(listing, capture_output=True, text=True, check=True)
-        found = [Path(name) for name in done.stdout.split("\0") if name]
+        done = subprocess.run(listing, capture_output=True, check=True)
+        listed = [Path(os.fsdecode(name)) for name in done.stdout.split(b"\0") if name]
+        environments = set(filter(_is_environment, {folder for path in listed for folder in path.parents[:-1]}))
+        found = [path for path in listed if environments.isdisjoint(path.parents) and not _is_snapshot(path)]
     except (OSError, subprocess.CalledProcessError):  # no git, or no repository
-        found = [path.relative_to(Path.cwd()) for path in Path.cwd().rglob("*.py") if not _is_elsewhere(path)]
+        found = list(_own_files())
     yield from (path for path in found if path.is_file() and not path.absolute().is_relative_to(target.absolute()))
 
 
-def _is_elsewhere(path: Path) -> bool:
-    """Whether it is not the user's code: in a hidden folder, a virtual environment, or an older snapshot."""
-    folders = [folder for folder in path.parents if folder != Path.cwd() and folder.is_relative_to(Path.cwd())]
-    return any(
-        folder.name.startswith(".") or folder.name == "runs" or (folder / "pyvenv.cfg").exists() for folder in folders
-    )
+def _own_files() -> Iterator[Path]:
+    """The Python files outside of hidden folders, environments and older snapshots, none of which is searched."""
+    for root, folders, names in os.walk("."):
+        visible = [name for name in folders if not name.startswith(".") and name != "runs"]
+        folders[:] = [name for name in visible if not _is_environment(Path(root, name))]
+        yield from (Path(root, name) for name in names if name.endswith(".py"))
+
+
+def _is_snapshot(path: Path) -> bool:
+    return path.parts[0] == "runs" and "code" in path.parts
+
+
+def _is_environment(folder: Path) -> bool:
+    """Whether it is a virtual or conda environment."""
+    return any(os.path.exists(folder / name) for name in ("pyvenv.cfg", "conda-meta"))

@@ -19,6 +19,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ".hidden/tool.py": "",
         "env/pyvenv.cfg": "",
         "env/lib/site.py": "",
+        "conda/conda-meta/history": "",
+        "conda/lib/os.py": "",
         "jobs/small.toml": "[run]",
     }
     for name, text in files.items():
@@ -51,6 +53,12 @@ def test_what_git_ignores_is_left_out(project: Path) -> None:
     (project / ".gitignore").write_text("runs/\nenv/\n.hidden/\nlib/\n")
     take_snapshot(project / "runs/code", "")
     assert own_files(project / "runs/code") == ["model.py"]
+
+
+def test_environments_and_older_snapshots_are_left_out_although_git_does_not_ignore_them(project: Path) -> None:
+    subprocess.run(["git", "init", "-q"], check=True)
+    take_snapshot(project / "code", "")
+    assert own_files(project / "code") == [".hidden/tool.py", "lib/layers.py", "model.py"]
 
 
 def test_a_target_inside_of_the_project_is_not_copied_into_itself(project: Path) -> None:
