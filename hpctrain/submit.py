@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
-from functools import partial
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from hpctrain.launch.slurm.resources import (
     num_gpus,
     this_python,
 )
-from hpctrain.launch.slurm.script import code_dir, job_dir, log_pattern, render
+from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
 from hpctrain.launch.slurm.site import Site, load_site
 from hpctrain.launch.slurm.snapshot import take_snapshot
 from hpctrain.printable import say
@@ -163,41 +163,69 @@ def _of_first_element(overrides: Sequence[str], array: str) -> list[str]:
 
 def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> int:
     """Put the job into the queue; returns 0, or with `follows` the exit code of the job."""
-    if obstacle := queue.why_not_now(script):
-        if batch.nodes > (there := queue.num_nodes(site.partition)):
+    options = sbatch_arguments(batch, site)
+    if obstacle := queue.why_not_now(script, options):
+        partition = last_option(batch, site, "--partition", "-p")
+        there = queue.num_nodes(partition, last_option(batch, site, "--clusters", "--cluster", "-M"))
+        if batch.nodes > there > 0:
             raise EnvironmentProblem(f"--nodes {batch.nodes} would wait forever: the partition has {there}")
-        say(f"hpctrain: this job will wait until the nodes have changed: {obstacle}", file=sys.stderr)
-    Path(batch.log).parent.mkdir(parents=True, exist_ok=True)  # Slurm does not create folders
-    job_id = queue.submit(script, hold=batch.snapshot)
-    directory = job_dir(batch, site, job_id)
-    if batch.snapshot:
-        _take_snapshot(job_id, code_dir(directory), batch.job)
+        _warn(f"this job will wait until the nodes have changed: {obstacle}")
     log = Path(batch.log)
-    log = log.with_name(log.name.replace("%j", job_id).replace("%A", job_id))
-    say(f"\nsubmitted as job {job_id}\n  run directory {directory}\n  log           {log}")
-    return _follow(job_id, log, RunDir(directory)) if follows else 0
+    try:
+        log.parent.mkdir(parents=True, exist_ok=True)  # Slurm does not create folders
+    except OSError as error:
+        raise EnvironmentProblem(
+            f"the folder of the log, {log.parent}, cannot be created: {error.strerror}; set scratch in the site "
+            "profile to a folder that you can write, or submit from one"
+        ) from None
+    job = queue.submit(script, options, hold=batch.snapshot)
+    directory = job_dir(batch, site, job.number)
+    if batch.snapshot:
+        _take_snapshot(job, code_dir(directory), batch.job)
+    log = log.with_name(log.name.replace("%j", job.number).replace("%A", job.number))
+    say(f"\nsubmitted as job {job}\n  run directory {directory}\n  log           {log}")
+    if follows:
+        return _follow(job, log, RunDir(directory))
+    with suppress(EnvironmentProblem):  # by default Slurm accepts a job past a limit, and lets it wait forever
+        if (state := queue.look(job)) and state.is_past_a_limit:
+            _warn(
+                f"job {job} cannot start ({state.reason}): it asks for more than its partition, account or QOS allows, "
+                f"e.g. with --time or --nodes; {_scancel(job)} removes it"
+            )
+    return 0
 
 
-def _take_snapshot(job_id: str, target: Path, job: str) -> None:
+def _take_snapshot(job: queue.JobId, target: Path, job_file: str) -> None:
     """Copy the code while the job is held: its directory is named after the job number."""
     try:
-        take_snapshot(target, job)
+        take_snapshot(target, job_file)
     except OSError as error:
-        queue.cancel(job_id)
+        queue.cancel(job)
         raise EnvironmentProblem(f"cannot copy the code to {target}, so no job was submitted: {error}") from error
-    queue.release(job_id)
+    except KeyboardInterrupt:
+        queue.cancel(job)
+        raise HpctrainError("interrupted while the code was copied, so no job was submitted") from None
+    try:
+        queue.release(job)
+    except EnvironmentProblem as problem:
+        release = " ".join(["scontrol", *job.options, "release", job.number])
+        raise EnvironmentProblem(f"job {job} is still held; {release} starts it: {problem}") from None
 
 
-def _follow(job_id: str, log: Path, run_dir: RunDir) -> int:
+def _follow(job: queue.JobId, log: Path, run_dir: RunDir) -> int:
     try:
         with screen_for(sys.stdout) as screen:
-            state = follow(partial(queue.look, job_id), log, screen)
+            state = follow(lambda: queue.look(job) or queue.recorded_end(job), log, screen, summary=run_dir.summary)
     except KeyboardInterrupt:
-        say(f"job {job_id} continues; scancel {job_id} ends it", file=sys.stderr)
+        say(f"job {job} continues; {_scancel(job)} ends it", file=sys.stderr)
         return HpctrainError.exit_code
     if state is None:
-        raise HpctrainError(f"Slurm no longer knows job {job_id}; see {run_dir.summary}")
+        raise HpctrainError(f"Slurm no longer knows job {job}; see {run_dir.summary}")
     return state.code
+
+
+def _scancel(job: queue.JobId) -> str:
+    return " ".join(queue.cancel_command(job))
 
 
 if __name__ == "__main__":

@@ -85,6 +85,21 @@ def test_a_job_that_is_followed_gives_its_exit_code(submit: Callable, tmp_path: 
     assert f"{run_dir}/code/hpctrain/" in (run_dir / "logs" / "rank-0000.log").read_text()  # a traceback
 
 
+def test_a_plain_srun_with_options_on_a_site_that_exports_nothing(
+    start: Callable[..., Launched], cluster: dict[str, str], mpich_venv: Path, repository: Path, tmp_path: Path
+) -> None:
+    """Variables of the login shell override the lines of a script, and would keep its environment from the ranks."""
+    profile = f'launcher = "srun --mpi=pmi2 --label"\npartition = "main"\nsetup = ["export PYTHONPATH={repository}"]\n'
+    (tmp_path / "mine.toml").write_text(profile)
+    login = {**cluster, "PYTHONPATH": str(repository), "SBATCH_EXPORT": "SLURM_CONF", "SBATCH_PARTITION": "none"}
+    options = ("--site", "mine", "--ranks-per-node", "2", "--time", "0", "--follow", "run.dir=run")
+    command = ("python", "-m", "hpctrain.submit", *options, *TRAINING, "training.max_steps=2")
+    done = start(*command, env=login, venv=mpich_venv, cwd=tmp_path).finish(SECONDS)
+    assert done.returncode == 0
+    assert "\n0: " in done.stdout
+    assert summary(tmp_path / "run")["world_size"] == 2
+
+
 @pytest.mark.slow
 def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
     submit: Callable, command: Callable, tmp_path: Path

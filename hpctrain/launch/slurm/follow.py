@@ -14,8 +14,10 @@ from hpctrain.launch.slurm.queue import JobState
 from hpctrain.printable import encodable, printable, say
 from hpctrain.run_dir.tail import Tail
 
-LOOK_SECONDS = 2.0
-"""Interval between two queries, because all users share Slurm's controller."""
+READ_SECONDS = 2.0
+"""Interval between two reads of the log, and the shortest between two queries to Slurm."""
+MAX_LOOK_SECONDS = 60.0
+"""Interval between two queries while nothing changes: all users share the controller (scontrol(1), PERFORMANCE)."""
 
 _STEP = re.compile(r"^step +(\d+)/(\d+)\b", re.MULTILINE)
 
@@ -34,28 +36,48 @@ def follow(
     look: Callable[[], JobState | None],
     log: Path,
     screen: Screen,
-    wait: Callable[[], None] = lambda: time.sleep(LOOK_SECONDS),
+    wait: Callable[[], None] = lambda: time.sleep(READ_SECONDS),
+    summary: Path | None = None,
 ) -> JobState | None:
     """Show state and log of a job until it ends; return its last state, or None if Slurm no longer knows it.
 
-    A requeued job has not ended.
+    A requeued job has not ended. The interval between queries doubles while the state stays the same. It starts anew
+    when files show that the job has started (its log grows) or is ending (the run's `summary` is written).
     """
-    tail, shown = Tail(log), ""
+    tail, shown, written = Tail(log), "", _written(summary)
+    state: JobState | None = None
+    interval = remaining = 0.0
     while True:
-        try:
-            state = look()
-        except EnvironmentProblem as problem:  # the controller restarts, or is overloaded: the job continues
-            state = JobState(f"not known: {problem}")
-        if state is not None and str(state) != shown:
-            shown = str(state)
-            screen.say(f"--- {shown}\n")
+        if remaining <= 0:
+            remaining = interval = min(2 * interval or READ_SECONDS, MAX_LOOK_SECONDS)
+            try:
+                state = look()
+            except EnvironmentProblem as problem:  # the controller restarts, or is overloaded: the job continues
+                state = JobState(f"not known: {problem}")
+            if state is not None and str(state) != shown:
+                if not shown.startswith(str(JobState(state.state))):  # the reason of a waiting job changes often
+                    remaining = interval = READ_SECONDS
+                shown = str(state)
+                screen.say(f"--- {shown}\n")
         if text := tail.read(all_of_it=state is None or state.is_over):
             screen.say(text.replace("\r\n", "\n"))  # as from the pseudo-terminal of a launcher
             for step, total in _STEP.findall(text)[-1:]:
                 screen.show_step(int(step), int(total))
         if state is None or state.is_over:
             return state
+        before, written = written, _written(summary)
+        if written != before or (text and state.state == "PENDING"):
+            remaining = interval = 0.0
         wait()
+        remaining -= READ_SECONDS
+
+
+def _written(path: Path | None) -> int:
+    """The time of the last write, to notice another one; 0 without a file."""
+    try:
+        return path.stat().st_mtime_ns if path else 0
+    except OSError:
+        return 0
 
 
 class Lines:

@@ -4,15 +4,38 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.launch.environment import sbatch_environment
+from hpctrain.printable import say
 
 # Final states of a job. In all others it waits, runs, or is being cleaned up.
 _FINAL = {
     "BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT",
 }  # fmt: skip
+# Reasons to wait that do not pass when other jobs end.
+_PAST_A_LIMIT = re.compile(r"Partition(Config|TimeLimit|NodeLimit)|PerJob|Invalid(Account|QOS)|NotAllowed")
+# The second form is that of a site's wrapper that drops --parsable.
+_SUBMITTED = re.compile(r"^(?:Submitted batch job )?(\d+)(?:(?:;| on cluster )([\w.-]+))?\s*$", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class JobId:
+    """A submitted job. Each cluster of a site numbers its jobs by itself."""
+
+    number: str
+    cluster: str = ""  # empty: the default one
+
+    @property
+    def options(self) -> list[str]:
+        """The options with which Slurm's commands address its cluster."""
+        return ["-M", self.cluster] if self.cluster else []
+
+    def __str__(self) -> str:
+        return f"{self.number} on cluster {self.cluster}" if self.cluster else self.number
 
 
 @dataclass(frozen=True)
@@ -30,6 +53,11 @@ class JobState:
         return self.state in _FINAL
 
     @property
+    def is_past_a_limit(self) -> bool:
+        """Whether it waits because its partition, account or QOS does not allow such a job."""
+        return self.state == "PENDING" and _PAST_A_LIMIT.search(self.reason) is not None
+
+    @property
     def code(self) -> int:
         """The exit code of a job that has ended: that of its script, and 1 if Slurm or a signal ended it."""
         if self.state == "COMPLETED":
@@ -42,52 +70,68 @@ class JobState:
         return f"{self.state.lower().replace('_', ' ')}{where}{why}"
 
 
-def submit(script: str, hold: bool = False) -> str:
-    """Submit a job; return its number. With `hold` it waits until `release`.
+def submit(script: str, options: Sequence[str] = (), hold: bool = False) -> JobId:
+    """Submit a job with these options of sbatch. With `hold` it waits until `release`. Shows the site's warnings.
 
     Raises EnvironmentProblem without Slurm, and with sbatch's message if sbatch refuses it.
     """
-    options = ["--hold"] if hold else []
-    answer = _ask(["sbatch", "--parsable", *options], script)
-    numbers = re.findall(r"^(\d+)(?:;.*)?$", answer, re.MULTILINE)  # ;CLUSTER may follow, and a site may add lines
-    if not numbers:
-        raise EnvironmentProblem(f"sbatch returned no job number: {answer.strip() or 'no output'}")
-    return str(numbers[-1])
+    try:
+        done = _run(["sbatch", "--parsable", *(["--hold"] if hold else []), *options], script)
+    except EnvironmentProblem as problem:
+        if "timed out" not in str(problem):
+            raise
+        raise EnvironmentProblem(f"{problem}; the job may be in the queue nevertheless: see squeue --me") from None
+    if done.stderr.strip():
+        say(done.stderr.rstrip(), file=sys.stderr)
+    found = _SUBMITTED.findall(done.stdout)  # a site may add lines
+    if not found:
+        raise EnvironmentProblem(f"sbatch returned no job number: {done.stdout.strip() or 'no output'}")
+    return JobId(*found[-1])
 
 
-def why_not_now(script: str) -> str:
+def why_not_now(script: str, options: Sequence[str] = ()) -> str:
     """Slurm's reason why a job cannot start on the present nodes, even without other jobs; "" if it can.
 
     The reason may be temporary, as a node that is down. `submit` reports permanent errors. Raises EnvironmentProblem
     without Slurm.
     """
     try:
-        _ask(["sbatch", "--test-only"], script)
+        _ask(["sbatch", "--test-only", *options], script)
     except EnvironmentProblem as problem:
         if "configuration is not available" not in str(problem):
             return ""
-        return str(problem).rpartition("allocation failure: ")[2]
+        return "Requested node configuration is not available"
     return ""
 
 
-def num_nodes(partition: str) -> int:
-    """Number of nodes of the largest of these partitions ("a,b"; "": all), including nodes that are down.
+def num_nodes(partition: str, clusters: str = "") -> int:
+    """Number of nodes of the largest of these partitions ("a,b"; "": all), including nodes that are down; 0: unknown.
 
-    Raises EnvironmentProblem.
+    Without `clusters` it asks those that the environment names for sbatch.
     """
-    only = [f"--partition={partition}"] if partition else []
-    answer = _ask(["sinfo", "--noheader", "--noconvert", "--format=%P %D", *only])
-    return max((int(line.split()[-1]) for line in answer.splitlines()), default=0)
+    environ = sbatch_environment()
+    clusters = clusters or environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS", "")
+    only = [*(["-M", clusters] if clusters else []), *([f"--partition={partition}"] if partition else [])]
+    try:
+        answer = _ask(["sinfo", *only, "--noheader", "--noconvert", "--format=%P %D"])
+    except EnvironmentProblem:  # some sites do not allow sinfo
+        return 0
+    return max(map(int, re.findall(r"^(?!CLUSTER:)\S+ +(\d+) *$", answer, re.MULTILINE)), default=0)
 
 
-def release(job_id: str) -> None:
+def release(job: JobId) -> None:
     """Release a held job. Raises EnvironmentProblem."""
-    _ask(["scontrol", "release", job_id])
+    _ask(["scontrol", *job.options, "release", job.number])
 
 
-def cancel(job_id: str) -> None:
+def cancel(job: JobId) -> None:
     """Cancel a waiting or running job. Raises EnvironmentProblem."""
-    _ask(["scancel", job_id])
+    _ask(cancel_command(job))
+
+
+def cancel_command(job: JobId) -> list[str]:
+    """The command that cancels this job, and not one of the same number on another cluster."""
+    return ["scancel", *job.options, job.number]
 
 
 def hostnames(nodes: str) -> list[str]:
@@ -95,22 +139,34 @@ def hostnames(nodes: str) -> list[str]:
     return _ask(["scontrol", "show", "hostnames", nodes]).split()
 
 
-def keep_to(job_id: str, nodes: Sequence[str]) -> None:
+def keep_to(job: JobId, nodes: Sequence[str]) -> None:
     """Restrict a waiting job to these nodes. Raises EnvironmentProblem."""
-    _ask(["scontrol", "update", f"job={job_id}", f"ReqNodeList={','.join(nodes)}"])
+    _ask(["scontrol", *job.options, "update", f"job={job.number}", f"ReqNodeList={','.join(nodes)}"])
 
 
-def look(job_id: str) -> JobState | None:
+def look(job: JobId) -> JobState | None:
     """The state of a job; None if Slurm does not know it, or no longer does: it forgets jobs after some minutes.
 
     Raises EnvironmentProblem if Slurm does not answer.
     """
     try:
-        return parse(_ask(["scontrol", "show", "job", "--oneliner", job_id]))
+        return parse(_ask(["scontrol", *job.options, "show", "job", "--oneliner", job.number]))
     except EnvironmentProblem as problem:
         if re.search(r"Invalid job id|Job \d+ not found", str(problem)):
             return None
         raise
+
+
+def recorded_end(job: JobId) -> JobState | None:
+    """How a job ended that the controller has forgotten, according to Slurm's accounting; None if that does not say."""
+    fields = ("--allocations", "--noheader", "--parsable2", "--format=State,ExitCode,NodeList")
+    try:
+        answer = _ask(["sacct", *job.options, f"--jobs={job.number}", *fields])
+    except EnvironmentProblem:
+        return None
+    records = re.findall(r"^([A-Z_]+)[^|]*\|(\d+):\d+\|(.*)$", answer, re.MULTILINE)  # "CANCELLED by 7|0:0|n1"
+    states = [JobState(state, "", nodes.removeprefix("None assigned"), int(code)) for state, code, nodes in records]
+    return states[-1] if states and states[-1].is_over else None
 
 
 def parse(line: str) -> JobState:
@@ -126,14 +182,22 @@ def parse(line: str) -> JobState:
     return JobState(said("JobState"), said("Reason"), said("NodeList"), code)
 
 
-def _ask(command: list[str], text: str | None = None) -> str:
+def _ask(command: list[str], text: str = "") -> str:
+    return _run(command, text).stdout
+
+
+def _run(command: list[str], text: str) -> subprocess.CompletedProcess[str]:
     try:
-        done = subprocess.run(command, input=text, capture_output=True, text=True, errors="replace", check=False)
+        done = subprocess.run(
+            command, input=text, env=sbatch_environment(), capture_output=True, text=True, errors="replace", check=False
+        )
     except FileNotFoundError:
         raise EnvironmentProblem(
             f"{command[0]} not found: submit on a machine with Slurm, e.g. a login node; --dry-run shows the script"
         ) from None
+    except OSError as error:
+        raise EnvironmentProblem(f"{command[0]} cannot be run: {error.strerror}") from None
     if done.returncode:
         said = done.stderr.strip() or done.stdout.strip() or f"exit code {done.returncode}"
         raise EnvironmentProblem(f"{command[0]} failed: {said}")
-    return done.stdout
+    return done

@@ -19,7 +19,7 @@ from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.settings import Job
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_rank, num_gpus
-from hpctrain.launch.slurm.script import directives, environment, launcher, quoted
+from hpctrain.launch.slurm.script import directives, environment, launcher, quoted, sbatch_arguments
 from hpctrain.launch.slurm.site import Site
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.whole_file import write_json
@@ -47,6 +47,11 @@ class StudyJob:
     batch: SlurmResources
     site: Site
     out: Path
+
+    def arguments(self, after: queue.JobId | None) -> list[str]:
+        """The options of sbatch. A job can only wait for one on its own cluster, and the site may offer several."""
+        batch = replace(self.batch, dependency=_dependency(after))
+        return [*sbatch_arguments(batch, self.site), *(after.options if after else [])]
 
     def text(self, dependency: str = "") -> str:
         """The batch script."""
@@ -123,30 +128,40 @@ def submit(jobs: list[StudyJob], out: Path, say: Callable[[str], None]) -> None:
 
     Raises EnvironmentProblem without Slurm or where it refuses, and InputError while jobs of this study are there.
     """
-    waiting = [job["job"] for job in _submitted(out) if (state := queue.look(job["job"])) and not state.is_over]
+    waiting = [str(job) for job in map(_job_id, _submitted(out)) if (state := queue.look(job)) and not state.is_over]
     if waiting:
         raise InputError(f"jobs of this study are in the queue already: {', '.join(waiting)}")
     (out / "logs").mkdir(parents=True, exist_ok=True)  # Slurm does not create folders
     chain: list[dict[str, str]] = []
+    last = None
     for job in jobs:
-        dependency = f"afterany:{chain[-1]['job']}" if chain else ""
-        job_id = queue.submit(job.text(dependency))
-        chain.append({"job": job_id, "nodes": str(job.batch.nodes)})
+        last = queue.submit(job.text(_dependency(last)), job.arguments(last))
+        chain.append({"job": last.number, "cluster": last.cluster, "nodes": str(job.batch.nodes)})
         write_json(out / _JOBS, chain)
-        say(f"submitted as job {job_id}: {_count(job.ranks, 'rank')} on {_count(job.batch.nodes, 'node')}")
+        say(f"submitted as job {last}: {_count(job.ranks, 'rank')} on {_count(job.batch.nodes, 'node')}")
 
 
 def keep_nodes(out: Path, job_id: str, say: Callable[[str], None]) -> None:
     """Restrict later jobs of the study to the nodes of this one; if Slurm does not allow it, they run on any nodes."""
     chain = _submitted(out)
     number = next((place for place, job in enumerate(chain) if job["job"] == job_id), len(chain))
+    if not chain[number + 1 :]:
+        return
     try:
-        state = queue.look(job_id)
+        state = queue.look(_job_id(chain[number]))
         names = queue.hostnames(state.nodes) if state and state.nodes else []
         for later in chain[number + 1 :]:
-            queue.keep_to(later["job"], names[: int(later["nodes"])])
+            queue.keep_to(_job_id(later), names[: int(later["nodes"])])
     except EnvironmentProblem as problem:
         say(f"the jobs that follow may run on other nodes: {problem}")
+
+
+def _dependency(after: queue.JobId | None) -> str:
+    return f"afterany:{after.number}" if after else ""
+
+
+def _job_id(record: dict[str, str]) -> queue.JobId:
+    return queue.JobId(record["job"], record.get("cluster", ""))
 
 
 def _count(number: int, noun: str) -> str:

@@ -65,6 +65,33 @@ def test_states_and_log_in_their_order(tmp_path: Path) -> None:
     assert screen.steps == [(10, 40)]
 
 
+def test_slurm_is_asked_once_a_minute_but_start_and_end_are_noticed_at_once(tmp_path: Path) -> None:
+    log, summary, screen = tmp_path / "log", tmp_path / "summary.json", Recorder()
+    start, end, now, asked = 3610, 7230, 0, []
+
+    def look() -> JobState:
+        asked.append(now)
+        if now < start:
+            return JobState("PENDING", reason=("Priority", "Resources")[len(asked) % 2])
+        return JobState("RUNNING" if now < end + 4 else "COMPLETED")
+
+    def wait() -> None:
+        nonlocal now
+        now += 2
+        if start <= now <= end:
+            with log.open("a") as file:
+                file.write(f"step {now}/{end}\n")
+        if now == end:
+            summary.touch()
+
+    assert follow(look, log, screen, wait, summary) == JobState("COMPLETED")
+    assert asked[:8] == [0, 2, 6, 14, 30, 62, 122, 182]
+    assert start + 2 in asked
+    assert now == end + 4
+    assert len(asked) < 135  # in two hours
+    assert len(screen.steps) == (end - start) // 2 + 1  # the log is read as often as ever
+
+
 def test_a_job_that_is_forgotten(tmp_path: Path) -> None:
     state, screen = watch(tmp_path / "log", (None, "a line"))
     assert state is None

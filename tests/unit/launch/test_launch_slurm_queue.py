@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.slurm.queue import JobState, look, parse, submit
+from hpctrain.launch.slurm.queue import JobId, JobState, look, num_nodes, parse, recorded_end, submit
 
 # What Slurm 22.05 prints, cut short.
 RUNNING = (
@@ -79,18 +79,70 @@ def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, st
 )
 def test_a_job_that_slurm_does_not_know(answer: Callable, words: str) -> None:
     answer("scontrol", f"echo '{words}; exit 1")
-    assert look("7") is None
+    assert look(JobId("7")) is None
 
 
 def test_a_slurm_that_does_not_answer(answer: Callable) -> None:
     answer("scontrol", "echo 'slurm_load_jobs error: Unable to contact slurm controller (connect failure)' >&2; exit 1")
     with pytest.raises(EnvironmentProblem, match="Unable to contact"):
-        look("7")
+        look(JobId("7"))
 
 
-def test_the_number_of_a_job(answer: Callable) -> None:
-    answer("sbatch", "echo '--- welcome to 3 clusters ---'; echo '12;second'")
-    assert submit("") == "12"
+@pytest.mark.parametrize(
+    ("printed", "job"),
+    [
+        ("12", JobId("12")),
+        (r"--- welcome to 3 clusters ---\n12;second\n2026; maintenance in May", JobId("12", "second")),
+        (r"12 \r", JobId("12")),
+        ("Submitted batch job 12", JobId("12")),
+        ("Submitted batch job 12 on cluster gpu-2", JobId("12", "gpu-2")),
+    ],
+)
+def test_the_number_and_cluster_of_a_job(answer: Callable, printed: str, job: JobId) -> None:
+    answer("sbatch", f"printf -- '{printed}\\n'")
+    assert submit("") == job
+
+
+def test_what_else_sbatch_says_is_told(answer: Callable, capsys: pytest.CaptureFixture) -> None:
+    answer("sbatch", r"printf 'sbatch: 95%% of the budget is used \xff\n' >&2; echo 12")
+    assert submit("") == JobId("12")
+    assert "95% of the budget is used" in capsys.readouterr().err
     answer("sbatch", "echo")
     with pytest.raises(EnvironmentProblem, match="returned no job number"):
         submit("")
+    answer("sbatch", "echo 'sbatch: error: Socket timed out on send/recv operation' >&2; exit 1")
+    with pytest.raises(EnvironmentProblem, match="may be in the queue nevertheless"):
+        submit("")
+
+
+def test_a_job_does_not_inherit_the_job_in_which_it_is_submitted(
+    answer: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"SLURM_CPUS_PER_TASK": "1", "SLURM_CPU_BIND": "2", "SLURM_CONF": "3"}.items():
+        monkeypatch.setenv(name, value)
+    answer("sbatch", "echo $SLURM_CPUS_PER_TASK$SLURM_CPU_BIND$SLURM_CONF")
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    assert submit("") == JobId("123")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert submit("") == JobId("3")
+
+
+def test_the_nodes_of_another_cluster(answer: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer("sinfo", """[ "$1 $2" = '-M 99' ] && printf 'CLUSTER: 99\\nmain* 5\\n\\nhigh 2\\n'""")
+    assert (num_nodes("", "99"), num_nodes("")) == (5, 0)
+    monkeypatch.setenv("SBATCH_CLUSTERS", "99")
+    assert num_nodes("") == 5
+
+
+@pytest.mark.parametrize(
+    ("shell", "state"),
+    [
+        ("echo 'FAILED|2:0|n[1-2]'", JobState("FAILED", nodes="n[1-2]", exit_code=2)),
+        ("echo 'CANCELLED by 7|0:0|None assigned'", JobState("CANCELLED")),
+        ("echo 'RUNNING|0:0|n1'", None),
+        ("echo 'Slurm accounting storage is disabled' >&2; exit 1", None),
+    ],
+)
+def test_the_end_of_a_forgotten_job(answer: Callable, shell: str, state: JobState | None) -> None:
+    answer("sacct", shell)
+    assert recorded_end(JobId("7")) == state

@@ -37,8 +37,9 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path
 
 
 def calls() -> list[str]:
+    """Without the options of sbatch that repeat the script's."""
     path = Path("calls")
-    return path.read_text().splitlines() if path.exists() else []
+    return [line.partition(" --job-name")[0] for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def test_a_dry_run_shows_the_script_and_does_nothing(slurm: object, capsys: pytest.CaptureFixture) -> None:
@@ -60,7 +61,7 @@ def test_threads_need_cores_where_nothing_else_says_how_many(slurm: object, caps
 
 def test_the_script_that_is_shown_is_submitted(slurm: object, capsys: pytest.CaptureFixture) -> None:
     assert main(["run.dir=~/x", "run.dir=here"]) == 0
-    assert calls() == ["--parsable"]
+    assert calls() == ["--parsable", "show job --oneliner 12"]
     shown = capsys.readouterr().out
     assert Path("script").read_text() == shown[: shown.index("\nsubmitted as job 12")]
     assert shown.count("run.dir=here") == 1
@@ -81,7 +82,7 @@ def test_following_ends_with_the_exit_code_of_the_job(
 def test_a_snapshot_is_taken_while_the_job_is_held(slurm: Callable[..., Path]) -> None:
     slurm(scontrol='[ -d runs/digits_cnn/slurm-12/code/hpctrain ] && echo "$@" >>calls')
     assert main(["--snapshot"]) == 0
-    assert calls() == ["--parsable --hold", "release 12"]
+    assert calls() == ["--parsable --hold", "release 12", "show job --oneliner 12"]
 
 
 def test_without_a_snapshot_there_is_no_job(slurm: object, capsys: pytest.CaptureFixture) -> None:
@@ -89,6 +90,38 @@ def test_without_a_snapshot_there_is_no_job(slurm: object, capsys: pytest.Captur
     assert main(["--snapshot"]) == 2
     assert calls() == ["--parsable --hold", "cancel 12"]
     assert "cannot copy the code" in capsys.readouterr().err
+
+
+def test_a_job_on_another_cluster_is_addressed_there(slurm: Callable[..., Path], capsys: pytest.CaptureFixture) -> None:
+    slurm(
+        sbatch="echo '12;far'",
+        scontrol='echo "$@" >>calls; [ "$3" = release ] || { echo "Invalid job id specified" >&2; exit 1; }',
+        sacct="""echo sacct $1 $2 $3 >>calls; echo 'FAILED|3:0|n1'""",
+    )
+    assert main(["--snapshot", "--follow", "--option=--clusters=near,far"]) == 3
+    assert "submitted as job 12 on cluster far\n  run directory runs/digits_cnn/slurm-12\n" in capsys.readouterr().out
+    assert main(["--snapshot"]) == 2  # the copy exists
+    assert calls() == [
+        *("-M far release 12", "-M far show job --oneliner 12", "sacct -M far --jobs=12", "cancel -M far 12")
+    ]
+
+
+def test_a_job_past_a_limit_is_told_to_be_so(slurm: Callable[..., Path], capsys: pytest.CaptureFixture) -> None:
+    slurm(sbatch="echo '12;far'", scontrol="echo JobState=PENDING Reason=PartitionTimeLimit")
+    assert main(["--time", "0"]) == 0
+    told = capsys.readouterr().err
+    assert "job 12 on cluster far cannot start (PartitionTimeLimit)" in told
+    assert "scancel -M far 12 removes it" in told
+    slurm(scontrol="echo JobState=PENDING Reason=Priority")
+    assert main(["--time", "0"]) == 0
+    assert capsys.readouterr().err == ""
+
+
+def test_a_folder_for_the_log_that_cannot_be_made(slurm: object, capsys: pytest.CaptureFixture) -> None:
+    Path("runs").touch()
+    assert main([]) == 2
+    assert "the folder of the log, runs/digits_cnn, cannot be created" in capsys.readouterr().err
+    assert calls() == []
 
 
 def test_each_element_of_an_array_is_a_job(slurm: object, capsys: pytest.CaptureFixture) -> None:

@@ -10,7 +10,7 @@ from made_runs import plan_of
 from hpctrain.errors import EnvironmentProblem, InputError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm import queue
-from hpctrain.launch.slurm.queue import JobState
+from hpctrain.launch.slurm.queue import JobId, JobState
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
 from hpctrain.study.runs.slurm_jobs import SlurmOptions, StudyJob, base_batch, jobs_of, keep_nodes, launcher_of, submit
@@ -29,18 +29,24 @@ def jobs(out: Path, site: Site | None = None) -> list[StudyJob]:
 class Slurm:
     """Takes the place of Slurm's commands."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, state: str = "PENDING") -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, state: str = "PENDING", cluster: str = "") -> None:
+        self.cluster = cluster
+        self.options: list[list[str]] = []
         self.scripts: list[str] = []
         self.kept: list[tuple[str, list[str]]] = []
         self.state = state
         monkeypatch.setattr(queue, "submit", self._submit)
-        monkeypatch.setattr(queue, "look", lambda job_id: JobState(self.state, nodes="n[1-4]"))
+        monkeypatch.setattr(queue, "look", self._look)
         monkeypatch.setattr(queue, "hostnames", lambda nodes: ["n1", "n2", "n3", "n4"])
-        monkeypatch.setattr(queue, "keep_to", lambda job_id, nodes: self.kept.append((job_id, list(nodes))))
+        monkeypatch.setattr(queue, "keep_to", lambda job_id, nodes: self.kept.append((str(job_id), list(nodes))))
 
-    def _submit(self, script: str) -> str:
+    def _submit(self, script: str, options: list[str]) -> JobId:
         self.scripts.append(script)
-        return str(100 + len(self.scripts))
+        self.options.append(options)
+        return JobId(str(100 + len(self.scripts)), self.cluster)
+
+    def _look(self, job: JobId) -> JobState | None:
+        return JobState(self.state, nodes="n[1-4]") if job.cluster == self.cluster else None
 
 
 def test_nodes_and_ranks_fill_each_other_in() -> None:
@@ -123,6 +129,25 @@ def test_those_that_wait_are_told_the_nodes(tmp_path: Path, monkeypatch: pytest.
     keep_nodes(tmp_path, "103", lambda text: None)
     keep_nodes(tmp_path, "99", lambda text: None)  # of nobody here
     assert len(slurm.kept) == 2
+
+
+def test_all_jobs_are_on_the_cluster_that_took_the_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    slurm = Slurm(monkeypatch, cluster="far")
+    chain = jobs(tmp_path, Site(options=["--clusters=near,far"]))
+    submit(chain, tmp_path, lambda text: None)
+    assert [options[-2:] == ["-M", "far"] for options in slurm.options] == [False, True, True]
+    assert "--dependency=afterany:101" in slurm.options[1]
+    keep_nodes(tmp_path, "102", lambda text: None)
+    assert slurm.kept == [("103 on cluster far", ["n1"])]
+    with pytest.raises(InputError, match="in the queue already: 101 on cluster far, 102"):
+        submit(chain, tmp_path, lambda text: None)
+
+
+def test_a_record_without_clusters_means_the_default_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Slurm(monkeypatch)
+    (tmp_path / "slurm.json").write_text('[{"job": "7", "nodes": "4"}]')
+    with pytest.raises(InputError, match=r"in the queue already: 7$"):
+        submit(jobs(tmp_path), tmp_path, lambda text: None)
 
 
 def test_where_slurm_does_not_let_them_they_run_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
