@@ -85,6 +85,12 @@ class Preempted(HpctrainError):
     exit_code = 75
 
 
+class StoreUnavailableError(HpctrainError):
+    """A remote store of data still fails after all retries. The job can be continued when the store is back."""
+
+    exit_code = Preempted.exit_code
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Whether Python, NumPy, CuPy, torch or the system raised it because memory could not be allocated."""
     if isinstance(error, RuntimeError):  # torch has a class only for the memory of a GPU

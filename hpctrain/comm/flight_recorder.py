@@ -84,12 +84,14 @@ class FlightRecorder:
     Attributes:
         rank, size: of this process among all ranks of the job.
         path: the file that it writes to, if any.
+        delayed_until: the time, see `now`, until which this rank may have to wait for its data.
     """
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank = rank
         self.size = size
         self.path: Path | None = None
+        self.delayed_until = 0.0
         self._groups: Counter[tuple[int, ...]] = Counter()
         self._count = 0
         self._calls = [Call(place) for place in range(NUM_RECORDS)]
@@ -127,6 +129,10 @@ class FlightRecorder:
     def now(self) -> float:
         """Seconds since 1970 by the clock of the records, which never jumps while the process runs."""
         return self._clock + _perf_counter()
+
+    def expect_delay(self, seconds: float) -> None:
+        """This rank may wait so long for its data: ranks that wait for it meanwhile do not stall. Any thread."""
+        self.delayed_until = self.now() + seconds
 
     def log(self) -> FlightLog:
         """The current log."""

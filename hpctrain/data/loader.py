@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
 from functools import cache
 
 import numpy as np
@@ -11,13 +12,24 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
 from hpctrain.data.order import Indices, batch_of, epoch_order, interleaved_batch, num_batches
 from hpctrain.data.prefetch import ahead
+from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.blocks import block, proportional_blocks
+
+
+@dataclass(frozen=True)
+class UnreadBatch(Batch):
+    """Zeros in place of samples that could not be read, so that this rank keeps in step until all ranks stop."""
+
+    error: HpctrainError
 
 
 class Loader:
     """Cuts each epoch into global batches, the same at every world size, and reads this rank's part of each.
 
     Every rank gets the same number of batches; a rank's part of one may be empty, with inputs (0, *sample_shape).
+
+    Attributes:
+        error: with `defer_errors`, why a batch of the latest epoch or evaluation could not be read; else None.
     """
 
     def __init__(
@@ -31,12 +43,17 @@ class Loader:
         shuffle: bool,
         prefetch: int,
         num_parts: int = 0,
+        defer_errors: bool = False,
     ) -> None:
         """Batches of `batch_size` samples over all ranks; `prefetch` of them are prepared in advance (0: none).
 
         A batch is divided into `num_parts` blocks, of which each rank reads some consecutive ones; 0: one for each
         rank. More blocks need data that every rank can read.
+
+        `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
         """
+        self.error: HpctrainError | None = None
+        self._defer_errors = defer_errors
         self._dataset = dataset
         self._batch_size = batch_size
         self._num_parts = num_parts or size
@@ -67,6 +84,7 @@ class Loader:
 
         Close the iterator (or delete it) to stop early; the background thread ends with it.
         """
+        self.error = None
         return ahead(self._epoch(number, start), self._prefetch)
 
     def evaluation(self, batch_size: int) -> Generator[Batch]:
@@ -74,6 +92,7 @@ class Loader:
 
         All have epoch 0. Each of this rank's blocks of a batch is a batch of its own.
         """
+        self.error = None
         return ahead(self._evaluation(batch_size), self._prefetch)
 
     def _epoch(self, number: int, start: int) -> Iterator[Batch]:
@@ -102,5 +121,12 @@ class Loader:
 
     def _read(self, ids: Indices, share: slice, epoch: int, index: int) -> Batch:
         mine = self._dataset.mine(ids, share)
-        inputs, targets = self._dataset.read(mine)
-        return Batch(inputs, targets, mine, len(ids), epoch, index)
+        if self.error is None:
+            try:
+                return Batch(*self._dataset.read(mine), mine, len(ids), epoch, index)
+            except (DataError, StoreUnavailableError) as error:
+                if not self._defer_errors:
+                    raise
+                self.error = error
+        zeros = Batch(*self._dataset.read(mine[:0]), mine[:0], len(ids), epoch, index).stand_in(len(mine))
+        return UnreadBatch(zeros.inputs, zeros.targets, mine, len(ids), epoch, index, self.error)

@@ -34,6 +34,7 @@ class RankStatus:
         place: the user's function that its main thread executes; "": unknown.
         stack: of its main thread, outermost first; empty: unknown.
         ended: whether its program has ended.
+        delayed_until: the time until which it may have to wait for its data.
     """
 
     rank: int
@@ -43,6 +44,7 @@ class RankStatus:
     place: str = ""
     stack: Sequence[str] = ()
     ended: bool = False
+    delayed_until: float = 0.0
 
     @property
     def is_urgent(self) -> bool:
@@ -65,7 +67,8 @@ class RankStatus:
         """The status of this process. Any thread may call it."""
         frame = sys._current_frames()[threading.main_thread().ident or 0]
         status = cls.of_log(recorder.log(), recorder.now())
-        return replace(status, place=place(user_frame(frame)), stack=stack(frame), ended=ended)
+        status = replace(status, place=place(user_frame(frame)), stack=stack(frame))
+        return replace(status, ended=ended, delayed_until=recorder.delayed_until)
 
     def encode(self) -> bytes:
         """A message of `NUM_BYTES`; outer frames of a long stack and inner calls are dropped if it is too long."""

@@ -222,7 +222,7 @@ class StallWatch:
         self._is_deadlock = deadlock is not None and deadlock[0].seconds < _DEADLOCK_SECONDS
         if self._is_deadlock:
             deadlock = None
-        stalled = [waiting for waiting in view.waiting() if deadlock or waiting.seconds >= self._seconds]
+        stalled = view.waiting() if deadlock else view.stalled(self._seconds)
         # A collective is the same on all its ranks, also on those that enter it after the report.
         calls = {call.collective if call.number else (rank, call.index) for rank, call, _ in stalled}
         if stalled and not calls & self._reported:

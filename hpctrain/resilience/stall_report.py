@@ -51,6 +51,13 @@ class RanksView:
         ]
         return sorted(found, key=lambda waiting: -waiting.seconds)
 
+    def stalled(self, seconds: float) -> list[WaitingRank]:
+        """The calls that have taken this long, not counting the time in which some rank waited for remote data."""
+        delayed = {rank: status for rank, status in self.statuses.items() if status.delayed_until}
+        if any(status.time + self.ages[rank] < status.delayed_until + seconds for rank, status in delayed.items()):
+            return []
+        return [waiting for waiting in self.waiting() if waiting.seconds >= seconds]
+
     def deadlock(self) -> tuple[WaitingRank, str] | None:
         """A call that can never end, and why; None if there may be none."""
         collectives: dict[tuple[str, int], WaitingRank] = {}

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
-from hpctrain.errors import HpctrainError, Preempted
+from hpctrain.errors import HpctrainError, Preempted, StoreUnavailableError
 from hpctrain.job.command_line import ParsedArguments, parse
 from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
@@ -90,6 +90,8 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
         status = run_job(session)
     except BaseException as error:
         _close(session, error)
+        if isinstance(error, StoreUnavailableError) and error.is_everywhere:
+            return _refuse(error, world.group.rank == 0)
         end_world(error, world.group.comm, session.run_dir.rank_log(world.group.rank) if session.run_dir else None)
     return Preempted.exit_code if status == "preempted" else 0
 

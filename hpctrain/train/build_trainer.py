@@ -17,7 +17,8 @@ from hpctrain.comm.rank_ranges import named
 from hpctrain.data.dataset import Dataset
 from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData, open_data
-from hpctrain.errors import DataError, SettingsError
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import DataError, SettingsError, StoreUnavailableError
 from hpctrain.job.describe import nearest
 from hpctrain.job.settings import Job
 from hpctrain.launch.stage.staged import StagedCopies
@@ -41,6 +42,7 @@ from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_befor
 from hpctrain.train.resume import position_keys
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.trainer import Trainer
+from hpctrain.url import is_url
 
 if TYPE_CHECKING:  # most jobs do not need this import
     from hpctrain.costs.mesh_step import MeshStep
@@ -72,7 +74,9 @@ def build_trainer(
         Candidates(job, group.size, group.local_size).on_its_mesh()
     axes = Plan.axes_of(mesh, group)
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    data = _open_for_all(job, staged, group, axes, ranks)
+    retries = Retries(is_asked_to_stop=lambda: bool(stop), expect_delay=world.watchdog.recorder.expect_delay)
+    is_remote = is_url(job.data.path) or is_url(job.data.test_path)
+    data = _open_for_all(job, staged, group, axes, ranks, retries)
     is_measured = job.parallel.balance == "measured"
     if is_measured and data.train.held is not None:
         raise SettingsError(
@@ -93,7 +97,7 @@ def build_trainer(
         if mesh != (mesh := Plan.fit(job.parallel, group.size)):
             Plan.close_axes(axes, group)
             axes = Plan.axes_of(mesh, group)
-            data = _open_for_all(job, staged, group, axes, ranks)
+            data = _open_for_all(job, staged, group, axes, ranks, retries)
     engine, cut, parts, domain, made, timed = _build_engine(
         job, data, group, axes, ranks, checkpoint.state if checkpoint else {}, is_timed=expected is not None
     )
@@ -141,6 +145,7 @@ def build_trainer(
         shuffle=job.data.shuffle,
         prefetch=job.data.prefetch,
         num_parts=micro_batches,
+        defer_errors=is_remote,
     )
 
     def test_loader(readers: Group) -> Loader | None:
@@ -174,6 +179,7 @@ def build_trainer(
         timer=timer,
         expected=expected,
         balance=Balance(plan, train_loader, batch_size, timer) if is_measured else None,
+        retries=retries if is_remote else None,
     )
     startup.end("model")
     return trainer
@@ -247,7 +253,7 @@ def _share(data: Dataset, plan: Plan) -> dict[str, Any]:
 
 
 def _open_for_all(
-    job: Job, staged: StagedCopies, group: Group, axes: Mapping[str, Group], ranks: RankGroup
+    job: Job, staged: StagedCopies, group: Group, axes: Mapping[str, Group], ranks: RankGroup, retries: Retries
 ) -> OpenedData:
     """All ranks of a replica get the same samples, whichever rank holds them."""
     place = 0  # rank within a replica
@@ -255,7 +261,12 @@ def _open_for_all(
         place = place * axes[axis].size + axes[axis].rank
     replicas = group.comm.split(place, axes["data"].rank * axes["experts"].size + axes["experts"].rank)
     readers = RankGroup(replicas.rank, replicas.size, replicas.gather_objects)
-    data = ranks.each(lambda: _open_staged_data(job, staged, readers))
+    try:
+        with retries.in_use():
+            data = ranks.each(lambda: _open_staged_data(job, staged, readers))
+    except StoreUnavailableError as error:
+        error.is_everywhere = True
+        raise
     replicas.close()
     return data
 

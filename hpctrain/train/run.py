@@ -15,7 +15,7 @@ import numpy as np
 
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.trace_json import Trace, trace_json
-from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError
+from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, StoreUnavailableError
 from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
 from hpctrain.launch.directory_lock import hold
@@ -35,6 +35,7 @@ from hpctrain.train.callbacks.picture import write_picture
 from hpctrain.train.callbacks.pipeline_grid import draw
 from hpctrain.train.callbacks.progress import progress
 from hpctrain.train.callbacks.rank_log import RankLog, log_file
+from hpctrain.train.outage import earlier_summary, without_progress
 from hpctrain.train.resume import find_checkpoint, resume
 from hpctrain.train.summary import as_it_ended, make_summary, run_info
 from hpctrain.train.timing.pipeline_bubble import find_bubble
@@ -167,7 +168,14 @@ def write_failure(session: Session, error: BaseException) -> dict[str, Any]:
         "num_nodes": group.num_nodes,
         "strategy": session.job.parallel.strategy,
     }
-    if session.run_dir is not None and (session.owns_summary or not session.run_dir.summary.exists()):
+    if session.run_dir is None:
+        return summary
+    writes = session.owns_summary or not session.run_dir.summary.exists()
+    if isinstance(error, StoreUnavailableError):  # one rank counts this start
+        before = earlier_summary(session.run_dir)
+        summary = without_progress(before, summary)
+        writes = group.rank == 0 and (writes or before.get("status") != "completed")
+    if writes:
         try:
             write_json(session.run_dir.summary, summary)
         except HpctrainError as another:  # e.g. a full disk: the first error is the one to report

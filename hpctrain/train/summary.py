@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -15,6 +13,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import RunInfo
+from hpctrain.train.outage import STARTS, earlier_summary
 from hpctrain.train.timing.pipeline_bubble import Bubble
 from hpctrain.train.trainer import Trainer
 
@@ -106,16 +105,16 @@ def make_summary(trainer: Trainer, world: World, info: RunInfo, bubble: Bubble |
         **trainer.plan.weight_sync.report(),
         **trainer.plan.precision.report(),
         **(trainer.balance.report() if trainer.balance else {}),
+        **({"error": str(trainer.read_error)} if trainer.read_error else {}),
     }
 
 
 def as_it_ended(run_dir: RunDir, summary: dict[str, Any], note: Callable[[str], None]) -> dict[str, Any]:
     """The summary of a run without steps: it may have evaluated, and times are those of the last steps."""
-    with contextlib.suppress(OSError, ValueError):
-        before = json.loads(run_dir.summary.read_bytes())
-        if before["status"] in ("completed", "preempted") and before["steps"] == summary["steps"]:
-            note("this run made no steps: the times in the summary are those of the previous run")
-            return {**before, **{name: summary[name] for name in ("status", "data", "final", "weights_sha256")}}
+    before = {name: value for name, value in earlier_summary(run_dir).items() if name not in ("error", STARTS)}
+    if before.get("status") in ("completed", "preempted") and before.get("steps") == summary["steps"]:
+        note("this run made no steps: the times in the summary are those of the previous run")
+        return {**before, **{name: summary[name] for name in ("status", "data", "final", "weights_sha256")}}
     return summary
 
 

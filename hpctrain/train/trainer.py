@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
-from hpctrain.data.loader import Loader
+from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.data.open import OpenedData
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.optim.learning_rate import learning_rate
@@ -53,9 +56,11 @@ class Trainer:
         stop_signal: name of the signal that asked this rank to stop; None if there was none.
         expected: the forecast for a step; None if the model was not timed.
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
+        retries: of remote data, whose loaders defer their errors; None: all data are local.
         callbacks: of rank 0; none on others.
         step: number of completed steps.
         weights_sha256: hash of the final weights.
+        read_error: why ranks have stopped, if it was for remote data; the same on all.
     """
 
     job: Job
@@ -70,11 +75,13 @@ class Trainer:
     timer: StepTimer
     expected: MeshStep | None = None
     balance: Balance | None = None
+    retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
     step: int = field(default=0, init=False)
     step_statistics: StepStatistics = field(default_factory=StepStatistics)
     final: dict[str, float] = field(default_factory=dict)
     weights_sha256: str = field(default="", init=False)
+    read_error: HpctrainError | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self._evaluated_step = -1
@@ -83,6 +90,7 @@ class Trainer:
         self._meeting: int | None = None  # the step at whose end all ranks meet
         self._votes = Votes()  # votes of all ranks: what to do when they meet
         self._num_skipped = 0  # number of consecutive skipped steps
+        self._unread: tuple[int, HpctrainError] | None = None  # this rank's first failed read, after so many steps
 
     @property
     def plan(self) -> Plan:
@@ -113,10 +121,13 @@ class Trainer:
         return self.step // self.train_loader.batches_per_epoch
 
     def run(self) -> str:
-        """Train to the end, or until a rank is asked to stop; returns the status of the summary. All ranks.
+        """Train to the end, or until a rank is asked to stop or cannot read; returns the status of the summary.
 
-        A checkpoint is on disk when it returns. Raises NonFiniteLossError, CheckpointError, and errors of the model.
+        All ranks. A checkpoint is on disk when it returns. Raises NonFiniteLossError, CheckpointError, and errors of
+        the model. For remote data it raises, on all ranks and after a checkpoint, DataError if they are wrong or gone,
+        and StoreUnavailableError if they were not available for a single step.
         """
+        first_step = self.step
         if 0 < self.step != self.saver.saved_step:
             self._save()  # so that a resumed run continues from here, even if this one fails soon
         # A run preempted at this step exited before evaluating.
@@ -129,23 +140,30 @@ class Trainer:
                 self.timer.end_step()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
         stopped = stopped and self.step < self.total_steps
-        if self.saver.saved_step != self.step:
+        if self.saver.saved_step != self.step and not self.read_error:
             self._save()  # before an evaluation, which may be long
         with self.distribution.consensus():
             if not stopped and not self._evaluate(self.plan.axes["data"]):
                 stopped = True
                 self._note_stop()
             self.weights_sha256 = self.distribution.weights_sha256()
+        if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
+            if self.step:
+                error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
+            raise error
         return "preempted" if stopped else "completed"
 
     def _run_epoch(self) -> bool:
         """Run the rest of the epoch, or until batches are divided again; returns whether ranks agreed to stop."""
         per_epoch = self.train_loader.batches_per_epoch
-        if self.step % per_epoch == 0:
-            self._epoch_sums = Sums.zero(self.engine.metrics)
         with closing(self.train_loader.epoch(self.epoch, start=self.step % per_epoch)) as batches:
             while self.step < self.total_steps and (batch := self._next(batches)) is not None:
-                if self._run_step(batch):
+                if self._stops_before(batch):
+                    return True
+                if self.step % per_epoch == 0:
+                    self._epoch_sums = Sums.zero(self.engine.metrics)
+                # A rank that does not step together with the others goes on without samples until they meet.
+                if self._run_step(batch.stand_in(0) if isinstance(batch, UnreadBatch) else batch):
                     return True
                 if self.balance and self.balance.is_due:
                     break
@@ -155,11 +173,45 @@ class Trainer:
         with self.timer.section("data"):
             return next(batches, None)
 
+    def _stops_before(self, batch: Batch) -> bool:
+        """Whether ranks have stopped, because one of them could not read its part of this batch.
+
+        They vote before the step, which cannot be undone: so a continued run has the bits of an undisturbed one.
+        """
+        if isinstance(batch, UnreadBatch):
+            self._unread = self._unread or (self.step, batch.error)
+        if self.retries is None or not self.plan.execution_mode.together:
+            return False
+        with self.timer.section("data"):
+            if not self.plan.world.all_reduce(np.array([self._unread is not None], np.int64), Op.MAX)[0]:
+                return False
+        self._agree_on_read_error()
+        self._save_and_stop()
+        return True
+
+    def _agree_on_read_error(self) -> bool:
+        """Whether some rank could not read; then `step` goes back to its last step with samples. All ranks."""
+        if self.retries is None:
+            return False
+        unread = [own for own in self.plan.world.comm.gather_objects(self._unread) if own]
+        if unread:
+            self.retries.cancel()  # the prefetcher may still be trying
+            self.step = min(self.step, *(step for step, _ in unread))
+            errors = [error for _, error in unread]
+            self.read_error = next((error for error in errors if isinstance(error, InputError)), errors[0])
+            self.read_error.is_everywhere = True
+        return bool(unread)
+
+    def _save_and_stop(self) -> None:
+        if 0 < self.step != self.saver.saved_step:
+            self._save()  # first, because the job may be killed soon after a signal
+        self._note_stop()
+
     def _run_step(self, batch: Batch) -> bool:
         rate = learning_rate(
             self.job.schedule, self.job.optimizer.lr, self.step, self.total_steps, self.plan.num_replicas
         )
-        mine = Votes(stop=self.stop_signal() is not None, save=self.saver.is_due_by_time())
+        mine = Votes(stop=self.stop_signal() is not None or self._unread is not None, save=self.saver.is_due_by_time())
         agreed = train_step(self.engine, self.distribution, batch, rate, self.timer, mine)
         if agreed.is_finite:
             self._num_skipped = 0
@@ -174,9 +226,10 @@ class Trainer:
         saves = together and (self._votes.save or self.saver.is_due_by_steps(self.step))
         record = self._record(batch, agreed.sums + late, rate, seconds)
         self._notify(lambda callback: callback.keep_step(record))
+        if together and not self.plan.execution_mode.together:
+            stops = self._agree_on_read_error() or stops
         if stops:
-            self._save()  # first, because the job may be killed soon after the signal
-            self._note_stop()
+            self._save_and_stop()
         self._notify(lambda callback: callback.on_step(record))
         if saves and not stops:
             self._save()
@@ -193,6 +246,11 @@ class Trainer:
         return self._meeting == self.step
 
     def _note_stop(self) -> None:
+        if self.retries is not None:
+            self.retries.cancel()
+        if self.read_error is not None:
+            self._notify(lambda callback: callback.on_note(f"{self.read_error}: stops after step {self.step}"))
+            return
         names = self.plan.world.comm.gather_objects(self.stop_signal())
         asked = {name: [rank for rank, other in enumerate(names) if other == name] for name in names if name}
         words = " and ".join(f"{name} (rank {', '.join(map(str, ranks))})" for name, ranks in asked.items())
@@ -262,9 +320,7 @@ class Trainer:
         with self.distribution.consensus() if together else nullcontext():
             stops = not self._evaluate(mode.evaluators) and together
         if stops:
-            if self.saver.saved_step != self.step:
-                self._save()
-            self._note_stop()
+            self._save_and_stop()
         self.timer.end_step()  # time of the evaluation does not belong to the next step
         return stops
 
@@ -278,9 +334,14 @@ class Trainer:
             return True
         start, mode = time.perf_counter(), self.plan.execution_mode
         everybody = self.plan.world if group is self.plan.axes["data"] else group
-        interruption = Interruption(everybody, lambda: self.stop_signal() is not None or mode.is_waited_for())
+        interruption = Interruption(
+            everybody, lambda: self.stop_signal() is not None or loader.error is not None or mode.is_waited_for()
+        )
         sums = evaluate(self.engine, self.plan, group, loader, self.batch_size, interruption.is_agreed)
-        if sums is None:
+        if loader.error is not None:
+            self._unread = self._unread or (self.step, loader.error)
+        is_unread = self._agree_on_read_error() if everybody.size == self.plan.world.size else loader.error is not None
+        if sums is None or is_unread:
             return False
         self._evaluated_step = self.step
         means = self._means(sums)

@@ -6,16 +6,21 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import PurePosixPath
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import numpy as np
 
-from hpctrain.errors import EnvironmentProblem
+from hpctrain.data.sources.retries import Retries
+from hpctrain.data.sources.transient import CutShortError, as_transient, hdfs_exception, is_transient_status
+from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.url import secret_words, without_credentials
+
+T = TypeVar("T")
 
 _AHEAD_BYTES = 16 * 2**10  # additional bytes of each request, because headers are read in small pieces
 _GAP_BYTES = 64 * 2**10  # ranges closer than this are read together: a request costs more than these bytes
@@ -25,19 +30,26 @@ _MOST_BYTES = 64 * 2**20  # maximum size of a request, so that several run in pa
 
 @dataclass(frozen=True)
 class RemotePath:
-    """A file or folder of an fsspec file system. Its methods raise OSError, without credentials in the message.
+    """A file or folder of an fsspec file system.
+
+    Its methods repeat requests after transient errors, and then raise StoreUnavailableError. For other errors they
+    raise OSError. No message contains credentials.
 
     Attributes:
         system: the file system.
         path: as the file system names it.
         shown: its URL without credentials.
         hidden: words of the credentials, which no message may contain.
+        retries: how requests are repeated.
+        sizes: of the files of this system by path, as far as they are known.
     """
 
-    system: Any
-    path: str
+    system: Any = field(repr=False)
+    path: str = field(repr=False)
     shown: str
-    hidden: tuple[str, ...] = ()
+    hidden: tuple[str, ...] = field(default=(), repr=False)
+    retries: Retries = field(default_factory=Retries.current, compare=False, repr=False)
+    sizes: dict[str, int] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
     def at(cls, url: str) -> RemotePath:
@@ -45,19 +57,19 @@ class RemotePath:
 
         Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol.
         """
-        shown, hidden = without_credentials(url), secret_words(url)
+        shown, hidden, retries = without_credentials(url), secret_words(url), Retries.current()
         try:
-            import fsspec
-
             with _as_os_error(hidden):
-                system, path = fsspec.url_to_fs(url)
+                connect = partial(_file_system, url, retries.timeout_seconds)
+                # Only a chain is opened with a request, such as for the directory of an archive.
+                system, path = retries.run(connect, shown) if "::" in url else connect()
         except ImportError as error:
             missing = error.__cause__ if isinstance(error.__cause__, ImportError) else error
             package = (missing.name or "").partition(".")[0] or "fsspec"
             raise EnvironmentProblem(
                 f"{shown} needs the package {package}, which cannot be imported; install it with: pip install {package}"
             ) from None
-        return cls(system, path, shown, hidden)
+        return cls(system, path, shown, hidden, retries)
 
     def __str__(self) -> str:
         return self.shown
@@ -107,37 +119,36 @@ class RemotePath:
 
     def num_bytes(self) -> int:
         """The size of a file."""
-        with _as_os_error(self.hidden):
-            size = self.system.size(self.path)
-        if size is None:
+        if self.path not in self.sizes:
+            self._note(self.path, self.request(lambda: self.system.info(self.path)))
+        if self.path not in self.sizes:
             raise OSError("its server does not report its size")
-        return int(size)
+        return self.sizes[self.path]
 
     def files(self) -> list[RemotePath]:
-        """All files in a folder and its subfolders, in the order in which pathlib sorts them."""
-        with _as_os_error(self.hidden):
-            paths = self.system.find(self.path)
-        found = [self / str(RemotePath(self.system, path, "").relative_to(self)) for path in paths]
+        """All files in a folder and its subfolders, in the order in which pathlib sorts them.
+
+        Those in hidden folders, whose names begin with a dot or an underscore, may be left out.
+        """
+        entries = dict(self._find())
+        found = [self / str(replace(self, path=path).relative_to(self)) for path in entries]
+        for file, entry in zip(found, entries.values(), strict=True):
+            self._note(file.path, entry)
         return sorted(found, key=lambda file: file.relative_to(self).parts)
 
     def iterdir(self) -> list[RemotePath]:
         """The contents of a folder."""
-        with _as_os_error(self.hidden):
-            found = self.system.ls(self.path, detail=False)
-        return [self / RemotePath(self.system, str(path), "").name for path in found]
+        found = self.request(lambda: self.system.ls(self.path, detail=False))
+        return [self / replace(self, path=str(path)).name for path in found]
 
     def open(self, mode: Literal["rb"] = "rb", ahead_bytes: int = _AHEAD_BYTES) -> io.BufferedReader:
         """The file, readable from any position; each request fetches this many additional bytes."""
-        num_bytes = self.num_bytes()
-        with _as_os_error(self.hidden):
-            file = self.system.open(self.path, mode, block_size=ahead_bytes)
-            return io.BufferedReader(_RemoteFile(file, num_bytes, self.hidden))
+        return io.BufferedReader(_RemoteFile(self, ahead_bytes))
 
     def read(self) -> np.ndarray:
         """The whole file, (n,) uint8."""
         if self.system.async_impl:  # one request
-            with _as_os_error(self.hidden):
-                return np.frombuffer(self.system.cat_file(self.path), np.uint8)
+            return np.frombuffer(self.request(self._whole), np.uint8)
         content = np.empty(self.num_bytes(), np.uint8)
         with self.open() as file:
             file.readinto(content.data)
@@ -152,41 +163,94 @@ class RemotePath:
         cuts = np.flatnonzero(is_far | (np.diff(ascending // _MOST_BYTES) > 0)) + 1
         runs = [run for run in np.split(order, cuts) if len(run)]
         bounds = [(int(starts[run[0]]), int(starts[run[-1]]) + num_bytes) for run in runs]
-        for run, (start, stop), content in zip(runs, bounds, self._ranges(bounds), strict=True):
-            if len(content) > stop - start:
-                raise OSError(_NO_RANGES)
-            if len(content) != stop - start:
-                raise OSError(f"{len(content):,} bytes received instead of {stop - start:,}, from byte {start:,}")
+        for run, (start, _), content in zip(runs, bounds, self._ranges(bounds), strict=True):
             windows = np.lib.stride_tricks.sliding_window_view(np.frombuffer(content, np.uint8), num_bytes)
             rows[run] = windows[starts[run] - start]
         return rows
 
+    def request(self, call: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
+        """The result of a call of the file system; see `Retries.run`."""
+        with _as_os_error(self.hidden):
+            return self.retries.run(call, self.shown, progress)
+
+    def _whole(self) -> bytes:
+        content: bytes = self.system.cat_file(self.path)
+        # Without Content-Length, a client cannot tell the end of a file from that of the connection.
+        if len(content) < self.sizes.get(self.path, 0):
+            raise CutShortError
+        return content
+
     def _ranges(self, bounds: list[tuple[int, int]]) -> Iterator[bytes]:
-        if self.system.async_impl:  # parallel requests
-            starts, stops = [start for start, _ in bounds], [stop for _, stop in bounds]
-            with _as_os_error(self.hidden):
-                contents = self.system.cat_ranges([self.path] * len(bounds), starts, stops, on_error="raise")
-            yield from contents
-        elif bounds:
+        if not bounds:
+            return
+        if (stop := bounds[-1][1]) > self.num_bytes():
+            raise OSError(f"it has {self.num_bytes():,} bytes, but {stop:,} are needed")
+        if self.system.async_impl:
+            contents: dict[tuple[int, int], bytes] = {}
+            self.request(lambda: self._fetch_missing(bounds, contents), lambda: len(contents))
+            yield from (contents[bound] for bound in bounds)
+        else:
             with self.open() as file:
                 for start, stop in bounds:
                     file.seek(start)
                     yield file.read(stop - start)
 
+    def _fetch_missing(self, bounds: list[tuple[int, int]], contents: dict[tuple[int, int], bytes]) -> None:
+        """Add the ranges that `contents` lacks, with parallel requests; raises the gravest of their errors."""
+        missing = [bound for bound in bounds if bound not in contents]
+        starts, stops = [start for start, _ in missing], [stop for _, stop in missing]
+        errors: list[BaseException] = []
+        answers = self.system.cat_ranges([self.path] * len(missing), starts, stops)  # returns its exceptions
+        for (start, stop), answer in zip(missing, answers, strict=True):
+            if isinstance(answer, BaseException):
+                errors.append(answer)
+            elif len(answer) == stop - start:
+                contents[start, stop] = answer
+            else:
+                errors.append(CutShortError() if len(answer) < stop - start else OSError(_NO_RANGES))
+        if errors:
+            raise max(errors, key=_seconds_until_gone)
+
+    def _find(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        """The path and fsspec's details of each file below this folder."""
+        from fsspec import AbstractFileSystem
+        from fsspec.asyn import AsyncFileSystem
+
+        kind = type(self.system)
+        if getattr(kind, "_find", kind.find) not in (AbstractFileSystem.find, AsyncFileSystem._find):
+            yield from self.request(lambda: self.system.find(self.path, detail=True)).items()  # one flat listing
+            return
+        folders = [self.path]  # fsspec's own walk silently omits a folder whose listing fails
+        while folders:
+            folder = folders.pop()
+            for entry in self.request(partial(self.system.ls, folder, detail=True)):
+                path = entry["name"].rstrip("/")
+                if entry["type"] != "directory":
+                    yield path, entry
+                elif path != folder.rstrip("/") and not PurePosixPath(path).name.startswith((".", "_")):
+                    folders.append(path)
+
+    def _note(self, path: str, details: dict[str, Any]) -> None:
+        if details.get("size") is not None and details["type"] == "file" and not details.get("islink"):
+            self.sizes[path] = int(details["size"])
+
     def _kind(self) -> str | None:
         """ "file" or "directory"; None if there is nothing."""
-        with _as_os_error(self.hidden):
-            try:
-                return str(self.system.info(self.path)["type"])
-            except FileNotFoundError:
-                return None
+        try:
+            details = self.request(lambda: self.system.info(self.path))
+        except FileNotFoundError:
+            return None
+        self._note(self.path, details)
+        return str(details["type"])
 
 
 class _RemoteFile(io.RawIOBase):
-    """An fsspec file whose errors are OSError, and which never returns fewer bytes than there are."""
+    """An fsspec file with the errors of `RemotePath`, which never returns fewer bytes than there are."""
 
-    def __init__(self, file: Any, num_bytes: int, hidden: tuple[str, ...]) -> None:
-        self._file, self._num_bytes, self._hidden = file, num_bytes, hidden
+    def __init__(self, place: RemotePath, ahead_bytes: int) -> None:
+        self._file: Any = None  # opened by the first read, and again after an error, which may have spoilt its cache
+        self._place, self._ahead_bytes = place, ahead_bytes
+        self._num_bytes, self._position = place.num_bytes(), 0
 
     def readable(self) -> bool:
         """True."""
@@ -198,29 +262,84 @@ class _RemoteFile(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Go to a position; return it."""
-        with _as_os_error(self._hidden):
-            return int(self._file.seek(offset, whence))
+        position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._num_bytes}[whence]
+        if position < 0:
+            raise OSError("a position before the start of the file is needed")
+        self._position = position
+        return position
 
     def tell(self) -> int:
         """The position."""
-        return int(self._file.tell())
+        return self._position
 
     def readinto(self, buffer: Any) -> int:
         """Fill the buffer as far as the file has data; return the number of bytes."""
-        with _as_os_error(self._hidden):
-            position = self._file.tell()
-            content = self._file.read(len(buffer))
-        expected = max(min(len(buffer), self._num_bytes - position), 0)
-        if len(content) != expected:
-            raise OSError(f"{len(content):,} bytes received instead of {expected:,}, from byte {position:,}")
-        memoryview(buffer).cast("B")[:expected] = content
-        return int(expected)
+        memory = memoryview(buffer).cast("B")
+        expected = max(min(len(memory), self._num_bytes - self._position), 0)
+        if expected:
+            memory[:expected] = self._place.request(lambda: self._read(expected))
+            self._position += expected
+        return expected
 
     def close(self) -> None:
         """Close the file."""
-        if not self.closed:
-            self._file.close()
+        self._forget()
         super().close()
+
+    def _read(self, num_bytes: int) -> bytes:
+        try:
+            if self._file is None:
+                system = self._place.system
+                # The default cache of HTTP joins answers without a look at their lengths.
+                cache = {"cache_type": "readahead"} if system.async_impl else {}
+                self._file = system.open(self._place.path, "rb", block_size=self._ahead_bytes, **cache)
+            self._file.seek(self._position)
+            content: bytes = self._file.read(num_bytes)
+            if len(content) != num_bytes:
+                raise CutShortError if len(content) < num_bytes else OSError(_NO_RANGES)
+        except Exception:
+            self._forget()
+            raise
+        return content
+
+    def _forget(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            with suppress(Exception):  # nothing was written
+                file.close()
+
+
+def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
+    """The fsspec file system of a URL, and the path in it. Clients of other stores have timeouts of their own."""
+    import fsspec
+
+    store = url.rpartition("::")[2]
+    protocol, options = store.partition("://")[0], {}
+    if protocol in ("http", "https"):
+        fsspec.get_filesystem_class(protocol)  # names a missing package
+        import aiohttp
+
+        # By default aiohttp ends every request after 5 minutes, however well it goes.
+        timeout = aiohttp.ClientTimeout(sock_connect=timeout_seconds, sock_read=timeout_seconds)
+        options = {protocol: {"timeout": timeout}}
+    elif protocol.lower() == "webhdfs":
+        session = fsspec.url_to_fs(store)[0].session  # fsspec uses this instance again, also in a chain
+        session.request = partial(type(session).request, session, timeout=timeout_seconds)
+        if _check_webhdfs not in session.hooks["response"]:
+            session.hooks["response"].append(_check_webhdfs)
+    system, path = fsspec.url_to_fs(url, **options)
+    return system, path
+
+
+def _check_webhdfs(response: Any, **_: Any) -> None:
+    """Raise for errors that fsspec reports without their status; that of a data node it would return as data."""
+    if "op=OPEN" in response.url or is_transient_status(response.status_code) or hdfs_exception(response):
+        response.raise_for_status()
+
+
+def _seconds_until_gone(error: BaseException) -> float:
+    transient = as_transient(error, has_answered=True)
+    return transient.retry_after if transient else float("inf")
 
 
 @contextmanager
@@ -230,7 +349,7 @@ def _as_os_error(hidden: tuple[str, ...]) -> Iterator[None]:
     """
     try:
         yield
-    except ImportError:
+    except (ImportError, HpctrainError):
         raise
     except Exception as error:
         reason = without_credentials(" ".join(str(error).split()) or type(error).__name__)

@@ -1,10 +1,16 @@
-"""Servers of files on loopback, as clients of HTTP and of WebHDFS know them; they count the bytes that they send."""
+"""Servers of files on loopback, as clients of HTTP and of WebHDFS know them; they count the bytes that they send.
+
+`server.fault` is called with each request, and returns what goes wrong with it: nothing (None), a status, a status with
+headers and content, or one of "reset", "silence", "cut" (half of the announced bytes), "cut without length".
+"""
 
 from __future__ import annotations
 
 import json
+import socket
+import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -13,11 +19,17 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
+    request_queue_size = 256  # the parallel requests of several ranks
 
     def __init__(self, handler: type[BaseHTTPRequestHandler], root: Path) -> None:
         super().__init__(("127.0.0.1", 0), handler)
         self.root, self.num_bytes = root, 0
         self.sends_parts = True
+        self.fault: Callable[[BaseHTTPRequestHandler], object] = lambda request: None
+        self.is_over = threading.Event()
+
+    def handle_error(self, *_: object) -> None:
+        """Clients hang up after a fault."""
 
 
 class _Files(BaseHTTPRequestHandler):
@@ -48,8 +60,25 @@ class _Files(BaseHTTPRequestHandler):
             self.answer(206, content[start:stop], {"Content-Range": f"bytes {start}-{stop - 1}/{len(content)}"})
 
     def answer(self, status: int, content: bytes, headers: dict[str, str] | None = None) -> None:
+        length = {"Content-Length": str(len(content))}
+        match fault := self.server.fault(self):
+            case int():
+                status, content, headers, length = fault, b"x" * 300, {}, {"Content-Length": "300"}
+            case (status, headers, content):
+                length = {"Content-Length": str(len(content))}
+            case "reset" | "silence":
+                if fault == "silence":
+                    self.server.is_over.wait()
+                self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                self.rfile.close()
+                self.connection.close()
+                self.close_connection = True
+                return
+            case "cut" | "cut without length":
+                content, self.close_connection = content[: len(content) // 2], True
+                length = length if fault == "cut" or self.command == "HEAD" else {"Connection": "close"}
         self.send_response(status)
-        for name, value in {**(headers or {}), "Content-Length": str(len(content))}.items():
+        for name, value in {**(headers or {}), **length}.items():
             self.send_header(name, value)
         self.end_headers()
         if self.command != "HEAD":
@@ -106,6 +135,7 @@ def serve(kind: str, root: Path) -> Iterator[tuple[str, _Server]]:
     try:
         yield f"{kind}://127.0.0.1:{server.server_port}", server
     finally:
+        server.is_over.set()
         server.shutdown()
         server.server_close()
         thread.join()

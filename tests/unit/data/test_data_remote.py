@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import gzip
+import itertools
+import json
+import logging
 import shutil
 import struct
 import sys
@@ -17,8 +20,9 @@ from remote_servers import serve
 from hpctrain.data.share import Share
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.remote import RemotePath
+from hpctrain.data.sources.retries import Retries
 from hpctrain.data.sources.source import SourceOptions
-from hpctrain.errors import DataError, EnvironmentProblem
+from hpctrain.errors import DataError, EnvironmentProblem, StoreUnavailableError
 
 fsspec = pytest.importorskip("fsspec")
 for package in ("aiohttp", "requests"):  # for HTTP and WebHDFS
@@ -214,8 +218,137 @@ def test_a_server_that_sends_whole_files_alone_is_named(tmp_path: Path) -> None:
                 open_source(source, SourceOptions(f"{url}/{name}", context=4)).read(np.arange(2))
 
 
-def test_a_server_that_sends_too_little_is_found_out(monkeypatch: pytest.MonkeyPatch, urls: dict[str, str]) -> None:
-    place = RemotePath.at(urls["webhdfs"].format("pair/x.npy"))
-    monkeypatch.setattr("fsspec.implementations.webhdfs.WebHDFile._fetch_range", lambda *_: b"error")
-    with pytest.raises(OSError, match=r"5 bytes received instead of \d+, from byte 128"):
-        place.read_rows(np.array([128]), 12)
+@pytest.fixture
+def no_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.data.sources.retries.FIRST_WAIT_SECONDS", 0.0)
+
+
+def everything_at(url: str, kind: str) -> list[np.ndarray]:
+    source = open_source(SOURCES.get(kind, kind), SourceOptions(url, context=9))
+    return [*source.read(np.arange(0, len(source), 2))]
+
+
+def in_turn(*faults: object) -> Callable[[Any], object]:
+    """These faults for consecutive requests, again and again."""
+    turns = itertools.cycle(faults)
+    return lambda request: next(turns)
+
+
+def after(num_requests: int, fault: object) -> Callable[[Any], object]:
+    """An outage that begins after some requests."""
+    numbers = itertools.count()
+    return lambda request: fault if next(numbers) >= num_requests else None
+
+
+def hdfs_error(status: int, exception: str) -> tuple[int, dict[str, str], bytes]:
+    return status, {}, json.dumps({"RemoteException": {"exception": exception, "message": "not now"}}).encode()
+
+
+SERVED = [("webhdfs", kind) for kind in ("folder", "npy", "images")] + [
+    ("http", kind) for kind in ("csv", "parquet", "npz", "compressed", "hdf5", "file", "cifar")
+]
+
+
+@pytest.mark.usefixtures("no_waits")
+@pytest.mark.parametrize(("where", "kind"), SERVED)
+def test_transient_errors_change_no_sample(files: Path, where: str, kind: str) -> None:
+    faults = [503, "reset", 429, "cut", 500, 408, "cut without length", 502, 504]
+    if where == "webhdfs":
+        faults[6:] = [hdfs_error(403, "StandbyException"), hdfs_error(500, "RuntimeException")]
+    expected = everything_at(str(files / KINDS[kind]), kind)
+    with serve(where, files) as (url, server), Retries(limit=30).in_use():
+        # The gaps differ, so that every kind of request meets a fault.
+        server.fault = in_turn(*(turn for n, fault in enumerate(faults) for turn in (fault, fault, *[None] * (n % 6))))
+        for found, wanted in zip(everything_at(f"{url}/{KINDS[kind]}", kind), expected, strict=True):
+            np.testing.assert_array_equal(found, wanted)
+
+
+@pytest.mark.usefixtures("no_waits")
+@pytest.mark.parametrize(
+    ("where", "kind"), [("http", kind) for kind in ("csv", "parquet", "npz", "hdf5", "file")] + [("zip", "csv")]
+)
+def test_an_outage_is_never_bad_input_whenever_it_begins(files: Path, tmp_path: Path, where: str, kind: str) -> None:
+    """Neither fsspec nor the library of a format may turn it into a missing file, a damaged one, or fewer files."""
+    expected, pattern = everything_at(str(files / KINDS[kind]), kind), f"{{}}/{KINDS[kind]}"
+    if where == "zip":
+        shutil.make_archive(str(tmp_path / "all"), "zip", files, KINDS[kind])
+        where, files, pattern = "http", tmp_path, f"zip://{KINDS[kind]}::{{}}/all.zip"
+    with serve(where, files) as (url, server), Retries(limit=0).in_use():
+        for num_requests in itertools.count():
+            server.fault = after(num_requests, 503)
+            try:
+                found = everything_at(pattern.format(url), kind)
+                break
+            except StoreUnavailableError as error:
+                assert "HTTP 503 Service Unavailable" in str(error)  # noqa: PT017
+    assert num_requests > 1
+    np.testing.assert_array_equal(found[0], expected[0])
+
+
+@pytest.mark.usefixtures("no_waits")
+@pytest.mark.parametrize("where", ["http", "webhdfs"])
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [(429, "HTTP 429 Too Many Requests"), ("reset", "the connection"), ("cut", "cut short"), ("silence", "in time")],
+)
+def test_the_end_of_retries_names_the_cause_and_no_secret(
+    files: Path, caplog: pytest.LogCaptureFixture, where: str, fault: object, reason: str
+) -> None:
+    caplog.set_level(logging.INFO)
+    retries = Retries(limit=2, timeout_seconds=0.05 if fault == "silence" else 30)
+    with serve(where, files) as (url, server), retries.in_use():
+        place = RemotePath.at(f"{url.replace('//', '//me:sEcReT@')}/a.npz{'?sig=sEcReT' * (where == 'http')}")
+        place.sizes[place.path] = (files / "a.npz").stat().st_size
+        server.fault = in_turn(fault)
+        with pytest.raises(StoreUnavailableError, match=f"a.npz.* is not available: .*{reason}.*3 requests") as raised:
+            place.read_rows(np.array([128]), 12)
+    assert raised.value.exit_code == 75
+    assert "retry 2 of 2" in caplog.text
+    assert "sEcReT" not in "".join([caplog.text, repr(place), str(raised.value)])
+    assert raised.value.__context__ is None  # a traceback in the log would show it
+
+
+@pytest.mark.parametrize("where", ["http", "webhdfs"])
+@pytest.mark.parametrize("status", [400, 401, 403, 404, 501])
+def test_other_errors_are_bad_input_at_once(files: Path, where: str, status: int) -> None:
+    with serve(where, files) as (url, server), Retries(is_asked_to_stop=lambda: pytest.fail("a retry")).in_use():
+        server.fault = in_turn(status)
+        with pytest.raises(DataError, match=r"t\.csv (does not exist or cannot be accessed|cannot be read)"):
+            open_source("csv", SourceOptions(f"{url}/t.csv"))
+
+
+@pytest.mark.parametrize("num_requests", range(4))
+def test_a_listing_is_complete_or_fails(files: Path, num_requests: int) -> None:
+    with serve("webhdfs", files) as (url, server), Retries(limit=0).in_use():
+        server.fault = after(num_requests, 503)
+        with pytest.raises(StoreUnavailableError):
+            RemotePath.at(f"{url}/spark").files()
+
+
+def test_the_error_page_of_a_data_node_is_not_data(files: Path) -> None:
+    with serve("webhdfs", files) as (url, server):
+        server.fault = lambda request: (403, {}, b"x" * 20_000) if "datanode" in request.path else None
+        with pytest.raises(OSError, match="403"):
+            RemotePath.at(f"{url}/pair/x.npy").read_rows(np.array([128]), 12)
+
+
+@pytest.mark.usefixtures("no_waits")
+def test_only_the_failed_ranges_of_a_batch_are_requested_again(tmp_path: Path) -> None:
+    """And a store that throttles every other request is not given up."""
+    content = np.random.default_rng(0).integers(0, 255, 2**22, np.uint8)
+    (tmp_path / "data").write_bytes(content.tobytes())
+    starts = np.arange(32) * 2**17
+    with serve("http", tmp_path) as (url, server), Retries(limit=1).in_use():
+        place = RemotePath.at(f"{url}/data")
+        place.num_bytes()
+        server.fault = in_turn(None, (503, {}, b""))
+        np.testing.assert_array_equal(place.read_rows(starts, 8), content[starts[:, None] + np.arange(8)])
+        assert server.num_bytes == 32 * 8
+
+
+@pytest.mark.parametrize("where", ["http", "webhdfs"])
+def test_a_job_does_not_wait_for_hours_if_a_server_asks_for_it(files: Path, where: str) -> None:
+    with serve(where, files) as (url, server):
+        server.fault = in_turn((503, {"Retry-After": "7200"}, b""))
+        with pytest.raises(StoreUnavailableError, match=r"1 request in .* asks to wait for 7,200 s"):
+            open_source("csv", SourceOptions(f"{url}/t.csv"))

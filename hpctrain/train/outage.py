@@ -1,0 +1,36 @@
+"""An outage of a remote store in summary.json, whose status decides whether a batch script requeues the job."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+from hpctrain.run_dir.run_dir import RunDir
+
+MOST_STARTS = 5
+"""Starts in a row that the store may end before their first step. After the last one the job is not requeued."""
+
+STARTS = "starts_without_progress"
+"""The key of their number in summary.json."""
+
+
+def earlier_summary(run_dir: RunDir) -> dict[str, Any]:
+    """The content of summary.json; empty if there is none that can be read."""
+    with contextlib.suppress(OSError, ValueError):
+        if isinstance(summary := json.loads(run_dir.summary.read_bytes()), dict):
+            return summary
+    return {}
+
+
+def without_progress(before: dict[str, Any], failure: dict[str, Any]) -> dict[str, Any]:
+    """The summary after a start that the store has ended before its first step.
+
+    `before` is that of the previous start, whose results still hold; `failure` is that of any other error.
+    """
+    summary = {**failure, **(before if before.get("status") == "preempted" else {}), "error": failure["error"]}
+    starts = summary.pop(STARTS, 0) + 1
+    if starts < MOST_STARTS:
+        return {**summary, "status": "preempted", STARTS: starts}
+    advice = f"{starts} starts in a row have made no step: submit the job again when the store is back"
+    return {**summary, "status": "failed", "error": f"{failure['error']}. {advice}"}
