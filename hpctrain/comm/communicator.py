@@ -23,7 +23,7 @@ Buffer = np.ndarray
 """A C-contiguous, aligned array in host memory, of any shape, with bools, integers, floats or complex numbers in native
 byte order.
 
-One that is received into must be writable.
+One that is received into must be writable. It may have any size: no caller needs to cut it at 2 GiB.
 """
 
 

@@ -1,12 +1,20 @@
-"""The communicator over MPI. The only file that imports mpi4py."""
+"""The communicator over MPI. The only file that imports mpi4py.
+
+Before MPI 4.0, so in Open MPI 4 and 5, counts and offsets are 32-bit numbers. Buffers of any size are accepted here,
+and no count above `MOST_BYTES` reaches MPI: a longer message is one element of a derived datatype, and collectives
+and one-sided operations are made piece by piece.
+"""
 
 from __future__ import annotations
 
 import faulthandler
+import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache
+from itertools import accumulate
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
 from zlib import crc32
 
@@ -18,13 +26,17 @@ mpi4py.rc.finalize = True  # all the same, at the end of the process
 
 from mpi4py import MPI  # noqa: E402
 
+from hpctrain.arrays.gpu import GpuMemory  # noqa: E402
 from hpctrain.comm.backoff import Backoff, idle  # noqa: E402
-from hpctrain.comm.communicator import Buffer, PreparedAllReduce, flush_output  # noqa: E402
+from hpctrain.comm.communicator import Buffer, PreparedAllReduce, bytes_of, flush_output  # noqa: E402
 from hpctrain.comm.operation import Op  # noqa: E402
 from hpctrain.comm.shared_memory import shared_segments  # noqa: E402
 from hpctrain.errors import CommunicationError, SettingsError  # noqa: E402
 
 T = TypeVar("T")
+
+MOST_BYTES = 2**30
+"""Of a piece. Well below 2 GiB, because libraries also count the bytes of elements, with headers, in 32 bits."""
 
 _OPS = {Op.SUM: MPI.SUM, Op.MEAN: MPI.SUM, Op.MIN: MPI.MIN, Op.MAX: MPI.MAX, Op.PRODUCT: MPI.PROD}
 _BOOL_OPS = {Op.SUM: MPI.LOR, Op.MAX: MPI.LOR, Op.PRODUCT: MPI.LAND, Op.MIN: MPI.LAND}
@@ -59,6 +71,37 @@ def _meet(comm: MPI.Comm) -> None:
     are about to call it.
     """
     _wait(comm.Ibarrier().Test)
+
+
+def _as_one_element(post: Callable[..., MPI.Request], buffer: Buffer, peer: int, tag: int) -> MPI.Request:
+    """Start to send or receive a long buffer.
+
+    It stays a single message. Pieces could mix with the messages of another thread, and a receiver would have to know
+    their number.
+    """
+    num_pieces, rest = divmod(buffer.nbytes, MOST_BYTES)
+    piece = MPI.BYTE.Create_contiguous(MOST_BYTES)
+    whole = MPI.Datatype.Create_struct([num_pieces, rest], [0, buffer.nbytes - rest], [piece, MPI.BYTE]).Commit()
+    try:
+        return post([bytes_of(buffer), 1, whole], peer, tag)
+    finally:  # MPI keeps them until the transfer is complete
+        whole.Free()
+        piece.Free()
+
+
+def _pieces(buffer: Any) -> Sequence[Any]:
+    """Consecutive parts of at most `MOST_BYTES` of a `Buffer` or of `GpuMemory`, with its dtype."""
+    if buffer.nbytes <= MOST_BYTES:
+        return (buffer,)
+    itemsize = buffer.dtype.itemsize
+    starts = range(0, buffer.size, length := MOST_BYTES // itemsize)
+    if isinstance(buffer, GpuMemory):
+        return [
+            replace(buffer, pointer=buffer.pointer + start * itemsize, size=min(length, buffer.size - start))
+            for start in starts
+        ]
+    flat = np.frombuffer(bytes_of(buffer), buffer.dtype)
+    return [flat[start : start + length] for start in starts]
 
 
 def start(name: str = "this process", stop_after: float = 0.0, level: str = "") -> None:
@@ -158,6 +201,21 @@ class MpiRequest:
         return self._request.Test()
 
 
+class MpiRequests:
+    """Implements `Request` for the pieces of a long buffer."""
+
+    def __init__(self, requests: Sequence[MpiRequest]) -> None:
+        self._requests = requests
+
+    def wait(self) -> None:
+        """Return when all are complete on this rank."""
+        _wait(self.test)
+
+    def test(self) -> bool:
+        """Whether all are complete by now."""
+        return all(request.test() for request in self._requests)
+
+
 class MpiReceive:
     """Implements `Request` for a receive, and checks the length: MPI accepts shorter messages."""
 
@@ -182,6 +240,8 @@ class MpiReceive:
                 if not self._request.Test(self._status):
                     return False
                 length = self._status.Get_count()
+                if length < 0:  # MPI_UNDEFINED: it needs more than 32 bits
+                    length = self._status.Get_elements(MPI.BYTE)
                 self._problem = "" if length >= self._shortest else self._refusal(f"{length}")
             except MPI.Exception as error:
                 if error.Get_error_class() != MPI.ERR_TRUNCATE:
@@ -203,21 +263,30 @@ class MpiCollectives:
 
     def all_reduce(self, buffer: Buffer, op: Op) -> None:
         """MPI_Allreduce in place."""
-        self._comm.Allreduce(MPI.IN_PLACE, buffer, _mpi_op(op, buffer.dtype))
+        if buffer.nbytes > MOST_BYTES:
+            for piece in _pieces(buffer):
+                self.all_reduce(piece, op)
+        else:
+            self._comm.Allreduce(MPI.IN_PLACE, buffer, _mpi_op(op, buffer.dtype))
 
     def prepared(self, num_bytes: int, dtype: np.dtype[Any], op: Op) -> PreparedAllReduce:
         """MPI_Allreduce in place, for any length."""
+        if num_bytes > MOST_BYTES:
+            return PreparedAllReduce(lambda buffer: self.all_reduce(buffer, op))
         call, in_place, mpi_op = self._comm.Allreduce, MPI.IN_PLACE, _mpi_op(op, dtype)
         # passing op= by name takes a third longer
         return PreparedAllReduce(lambda buffer: call(in_place, buffer, mpi_op))
 
-    def all_reduce_async(self, buffer: Buffer, op: Op) -> MpiRequest:
+    def all_reduce_async(self, buffer: Buffer, op: Op) -> MpiRequest | MpiRequests:
         """MPI_Iallreduce in place."""
+        if buffer.nbytes > MOST_BYTES:  # all start now, because ranks must start collectives in the same order
+            return MpiRequests([cast(MpiRequest, self.all_reduce_async(piece, op)) for piece in _pieces(buffer)])
         return MpiRequest(self._comm.Iallreduce(MPI.IN_PLACE, buffer, _mpi_op(op, buffer.dtype)), buffer)
 
     def broadcast(self, buffer: Buffer, root: int) -> None:
         """MPI_Bcast."""
-        self._comm.Bcast(buffer, root)
+        for piece in _pieces(buffer):
+            self._comm.Bcast(piece, root)
 
 
 class MpiWindow:
@@ -232,7 +301,7 @@ class MpiWindow:
         _meet(comm)
         self._window = MPI.Win.Allocate(_HEAD_BYTES + num_bytes, 1, comm=comm)
         with self._locked(comm.rank, MPI.LOCK_EXCLUSIVE):
-            memoryview(cast(Any, self._window.tomemory()))[:] = bytes(_HEAD_BYTES + num_bytes)
+            np.frombuffer(cast(Any, self._window.tomemory()), np.uint8).fill(0)
         _meet(comm)
         self._comm = comm
 
@@ -244,25 +313,27 @@ class MpiWindow:
         finally:
             self._window.Unlock(rank)
 
+    def _access(self, call: Callable[..., None], buffer: np.ndarray, rank: int, offset: int, lock: int) -> None:
+        with self._locked(rank, lock):
+            for piece in _pieces(buffer):
+                call(piece, rank, _HEAD_BYTES + offset)
+                offset += piece.nbytes
+
     def put(self, values: np.ndarray, rank: int, offset: int) -> None:
         """MPI_Put."""
-        with self._locked(rank, MPI.LOCK_SHARED):
-            self._window.Put(values, rank, _HEAD_BYTES + offset)
+        self._access(self._window.Put, values, rank, offset, MPI.LOCK_SHARED)
 
     def get(self, into: np.ndarray, rank: int, offset: int) -> None:
         """MPI_Get."""
-        with self._locked(rank, MPI.LOCK_SHARED):
-            self._window.Get(into, rank, _HEAD_BYTES + offset)
+        self._access(self._window.Get, into, rank, offset, MPI.LOCK_SHARED)
 
     def add(self, values: np.ndarray, rank: int, offset: int) -> None:
         """MPI_Accumulate."""
-        with self._locked(rank, MPI.LOCK_SHARED):
-            self._window.Accumulate(values, rank, _HEAD_BYTES + offset)
+        self._access(self._window.Accumulate, values, rank, offset, MPI.LOCK_SHARED)
 
     def add_alone(self, values: np.ndarray, rank: int, offset: int) -> None:
         """MPI_Accumulate with an exclusive lock."""
-        with self._locked(rank, MPI.LOCK_EXCLUSIVE):
-            self._window.Accumulate(values, rank, _HEAD_BYTES + offset)
+        self._access(self._window.Accumulate, values, rank, offset, MPI.LOCK_EXCLUSIVE)
 
     def count_update(self) -> int:
         """MPI_Fetch_and_op on rank 0."""
@@ -302,7 +373,10 @@ class MpiCommunicator:
 
     def send(self, buffer: Buffer, dest: int, tag: int = 0) -> None:
         """MPI_Isend."""
-        _wait(self._comm.Isend(buffer, dest, tag).Test)
+        if buffer.nbytes > MOST_BYTES:
+            self.isend(buffer, dest, tag).wait()
+        else:
+            _wait(self._comm.Isend(buffer, dest, tag).Test)
 
     def recv(self, buffer: Buffer, source: int, tag: int = 0) -> None:
         """MPI_Irecv."""
@@ -310,10 +384,14 @@ class MpiCommunicator:
 
     def isend(self, buffer: Buffer, dest: int, tag: int = 0) -> MpiRequest:
         """MPI_Isend."""
+        if buffer.nbytes > MOST_BYTES:
+            return MpiRequest(_as_one_element(self._comm.Isend, buffer, dest, tag), buffer)
         return MpiRequest(self._comm.Isend(buffer, dest, tag), buffer)
 
     def irecv(self, buffer: Buffer, source: int, tag: int = 0, at_least: int | None = None) -> MpiReceive:
         """MPI_Irecv."""
+        if buffer.nbytes > MOST_BYTES:
+            return MpiReceive(_as_one_element(self._comm.Irecv, buffer, source, tag), buffer, source, at_least)
         return MpiReceive(self._comm.Irecv(buffer, source, tag), buffer, source, at_least)
 
     def barrier(self) -> None:
@@ -329,9 +407,22 @@ class MpiCommunicator:
         self._comm.Iprobe(awaited)
 
     def gather_objects(self, value: T) -> list[T]:
-        """Pickled values, with MPI_Allgatherv."""
+        """Pickled values, with MPI_Allgatherv; with a broadcast from each rank if they are long together."""
+        mine, lengths = pickle.dumps(value, pickle.HIGHEST_PROTOCOL), np.empty(self.size, np.int64)
         _meet(self._comm)
-        return self._comm.allgather(value)
+        lengths[self.rank] = len(mine)
+        self._comm.Allgather(MPI.IN_PLACE, lengths)
+        counts = lengths.tolist()
+        if (total := sum(counts)) > MOST_BYTES:
+            return [self._broadcast_pickled(mine, count, root) for root, count in enumerate(counts)]
+        joined = memoryview(bytearray(total))
+        self._comm.Allgatherv(mine, [joined, counts, MPI.BYTE])
+        return [pickle.loads(joined[end - count : end]) for count, end in zip(counts, accumulate(counts), strict=True)]
+
+    def _broadcast_pickled(self, mine: bytes, num_bytes: int, root: int) -> Any:
+        pickled = np.frombuffer(mine, np.uint8) if root == self.rank else np.empty(num_bytes, np.uint8)
+        self.native.broadcast(pickled, root)
+        return pickle.loads(pickled.data)
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """Uses mapped files, not an MPI window; `docs/decisions/shared_memory.md` explains why."""

@@ -172,9 +172,12 @@ def alltoall_async(
         return array_steps.all_to_all(comm, outgoing).steps
 
     def result(incoming: list[np.ndarray]) -> tuple[torch.Tensor, torch.Tensor]:
-        received = torch.tensor([part.size // max(row, 1) for part in incoming], dtype=torch.int32)
+        counts = [part.size // max(row, 1) for part in incoming]
+        received = torch.tensor(counts, dtype=torch.int32 if max(counts) < 2**31 else torch.int64)
         rows = np.concatenate(incoming).reshape(-1, *rest) if row else np.empty((0, *rest), array.dtype)
-        return new_tensor(rows, tensor), received.to(splits) if isinstance(splits, torch.Tensor) else received
+        if isinstance(splits, torch.Tensor):
+            received = received.to(splits.device, splits.dtype if received.dtype == torch.int32 else None)
+        return new_tensor(rows, tensor), received
 
     said = Announcement(name, "alltoall", describe(tensor, any_length=True))
     return Handle(process_set, Operation(said, steps), result)
