@@ -8,6 +8,7 @@ from pathlib import Path
 
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import RUNS, RunDir
+from hpctrain.run_dir.run_log import RunLog
 
 
 def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
@@ -63,7 +64,9 @@ def _newest(runs: Iterator[RunDir], is_trained: bool) -> RunDir | None:
 
 
 def _begun(run: RunDir) -> tuple[float, str]:
-    """Time of the last start, from its files, and the name."""
+    """Time of the last start, and the name. Copying changes the times of files: they count only without a log."""
+    if started := RunLog(run.rank_log(0)).newest_start().started:
+        return started, run.path.name
     for path in (run.job, run.path):
         try:
             return path.stat().st_mtime, run.path.name

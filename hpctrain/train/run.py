@@ -176,6 +176,7 @@ def write_failure(session: Session, error: BaseException) -> dict[str, Any]:
         summary = without_progress(before, summary)
         writes = group.rank == 0 and (writes or before.get("status") != "completed")
     if writes:
+        log.error("failed: %s", summary["error"])  # first: it tells `watch` that the summary is of this start
         try:
             write_json(session.run_dir.summary, summary)
         except HpctrainError as another:  # e.g. a full disk: the first error is the one to report

@@ -67,7 +67,7 @@ def _on_terminal(watcher: Watcher) -> RunSnapshot:
     with Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
             snapshot = watcher.look()
-            live.update(Group(*lines(snapshot, console.width, console.height)), refresh=True)
+            live.update(Group(*lines(snapshot, console.width, console.height, console.encoding)), refresh=True)
             if snapshot.exit_code is not None:
                 return _last(watcher)
             time.sleep(_LOOK_SECONDS)
@@ -99,7 +99,7 @@ def _print(snapshot: RunSnapshot) -> None:
 
     size = shutil.get_terminal_size((100, 40))
     console = Console(width=size.columns)
-    for line in lines(snapshot, size.columns, max(size.lines - 1, 20)):
+    for line in lines(snapshot, size.columns, max(size.lines - 1, 20), console.encoding):
         console.print(line, soft_wrap=True)
 
 

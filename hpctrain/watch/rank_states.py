@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from statistics import median
 
@@ -24,6 +24,7 @@ FILES_AT_ONCE = 64
 
 # a straggler waits at least this much less, and at most this fraction of the median wait
 _LEAST_LEAD, _LARGEST_SHARE = 0.1, 0.6
+_QUIET_SECONDS = 4.0  # the memory map of a rank that is at work is not read, because that would delay it
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,7 @@ class RankState:
         doing: its current call; None between two calls.
         since: start of that call, or end of the last one; seconds since 1970 by the clock of its node.
         waiting: share of recent time spent in calls; None if there are too few calls.
-        ended: whether its process ran on this machine and has ended.
+        ended: whether it ran on this machine, and no longer writes this record.
     """
 
     rank: int
@@ -55,29 +56,41 @@ class RankReader:
 
     def look(self, world_size: int) -> list[RankState]:
         """The ranks with records, in order; ranks of an earlier and larger world are omitted."""
-        paths = [self._run_dir.flight(rank) for rank in range(world_size)]
-        for path in self._turn(paths):
+        for path in map(self._run_dir.flight, self._turn(world_size)):
             try:
                 log = read(path)
             except InputError:  # missing, or not readable from here
                 continue
             if log.records:
-                self._states[log.rank] = state_of(log)
+                self._states[log.rank] = state_of(log, path)
         return [self._states[rank] for rank in sorted(self._states) if rank < world_size]
 
-    def _turn(self, paths: list[Path]) -> list[Path]:
-        first = self._next % max(len(paths), 1)
-        taken = list(islice(paths[first:] + paths[:first], FILES_AT_ONCE))
-        self._next = first + len(taken)
-        return taken
+    def _turn(self, world_size: int) -> list[int]:
+        ranks = [(self._next + offset) % world_size for offset in range(min(world_size, FILES_AT_ONCE))]
+        self._next += len(ranks)
+        return ranks
 
 
-def state_of(log: FlightLog) -> RankState:
-    """The state of a rank from its flight record, which must not be empty."""
+def state_of(log: FlightLog, path: Path | None = None) -> RankState:
+    """The state of a rank from its flight record, which must not be empty, and is in the file `path`."""
     inside = next((record for record in log.records if record.ended == OPEN), None)
     since = inside.started if inside else max(max(record.started, record.ended) for record in log.records)
-    ended = log.host == socket.gethostname()[:63] and not os.path.exists(f"/proc/{log.pid}")
+    is_quiet = time.time() - since > _QUIET_SECONDS
+    ended = log.host == socket.gethostname()[:63] and not _is_recording(log.pid, path if is_quiet else None)
     return RankState(log.rank, log.host, inside, since, _share_of_waiting(log.records), ended)
+
+
+def _is_recording(pid: int, path: Path | None) -> bool:
+    """Whether the process exists and has mapped `path`: its id may be in use again, or the file may be a copy."""
+    if path is None:
+        return os.path.exists(f"/proc/{pid}")
+    try:
+        inode, name = b"%d" % path.stat().st_ino, os.fsencode(path.resolve())
+        with open(f"/proc/{pid}/maps", "rb") as maps:
+            # A container has other paths, and an overlay file system other inodes.
+            return any(line.split()[4] == inode or line.rstrip().endswith(name) for line in maps if b".flight" in line)
+    except OSError:  # it has ended, or is another user's
+        return os.path.exists(f"/proc/{pid}")
 
 
 def _share_of_waiting(records: Sequence[Record]) -> float | None:

@@ -10,6 +10,7 @@ from typing import Any
 from rich.text import Text
 
 from hpctrain import formatting
+from hpctrain.printable import one_line
 from hpctrain.watch.braille import Curve, Scale, draw, fitting_scale
 from hpctrain.watch.rank_states import RankState, stragglers, verdict
 from hpctrain.watch.snapshot import RunSnapshot
@@ -24,11 +25,16 @@ _SECTION_STYLES = {
     "other": "bright_black",
 }
 _QUIET = "bright_black"
+# for a terminal without Unicode: all patterns of braille but the empty one, and the other drawing characters
+_ASCII = dict.fromkeys(range(0x2801, 0x2900), ord("*")) | str.maketrans("\u2800━─│█■…", " =-|##~")
 _LEAST_CHART, _MOST_CHART = 5, 16  # rows of a chart, its heading and axis included
 
 
-def lines(snapshot: RunSnapshot, width: int, height: int) -> list[Text]:
-    """The whole screen: at most `height` lines of at most `width` characters. The curves fill the remaining space."""
+def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8") -> list[Text]:
+    """The whole screen: at most `height` lines of at most `width` characters that `encoding` has.
+
+    The curves fill the remaining space.
+    """
     head = [*_header(snapshot, width), Text()]
     time_lines = [*_speed(snapshot), *_sections(snapshot, width)]
     notices = _notices(snapshot)
@@ -39,7 +45,11 @@ def lines(snapshot: RunSnapshot, width: int, height: int) -> list[Text]:
     gap = [Text()] if charts and left - len(charts) > 0 else []
     screen = [*head, *charts, *gap, *time_lines, *ranks, *notices]
     for line in screen:
-        line.truncate(width, overflow="ellipsis")
+        if encoding.startswith("utf"):
+            line.truncate(width, overflow="ellipsis")
+        else:
+            line.plain = line.plain.translate(_ASCII).encode(encoding, "backslashreplace").decode(encoding)
+            line.truncate(width, overflow="crop")
     return screen[:height]
 
 
@@ -54,7 +64,7 @@ def headline(snapshot: RunSnapshot) -> str:
         parts.append(f"epoch {min(int(share * info.epochs) + 1, info.epochs)}/{info.epochs}")
     if snapshot.exit_code is None and snapshot.seconds_left is not None:
         parts.append(f"{formatting.duration(snapshot.seconds_left)} left")
-    return "  ".join(parts)
+    return one_line("  ".join(parts))
 
 
 def _status(snapshot: RunSnapshot) -> str:
@@ -73,8 +83,8 @@ def _header(snapshot: RunSnapshot, width: int) -> list[Text]:
         done = round(width * snapshot.step / max(info.total_steps, 1))
         found.append(Text("━" * done, "cyan").append("─" * (width - done), _QUIET))
         where = f"{formatting.count(info.world_size, 'rank')} on {formatting.count(info.num_nodes, 'node')}"
-        found.append(Text(f"{where}, {info.strategy}; {info.model}; {info.device}; {info.launcher}", _QUIET))
-    found.append(Text(str(snapshot.run_dir.path), _QUIET))
+        found.append(_text(f"{where}, {info.strategy}; {info.model}; {info.device}; {info.launcher}", _QUIET))
+    found.append(_text(str(snapshot.run_dir.path), _QUIET))
     return found
 
 
@@ -145,9 +155,14 @@ def _number(value: float) -> str:
     return f"{value:.1f}" if 10 <= abs(value) < 1e5 else f"{value:.3g}"
 
 
+def _text(text: str, style: str) -> Text:
+    """A line with words from the files of the run."""
+    return Text(one_line(text), style)
+
+
 def _labelled(label: str, style: str, text: str) -> Text:
     """A line with a label."""
-    return Text().append(f"{label:<7}", style).append(text.replace("\n", " "))
+    return Text().append(f"{label:<7}", style).append(one_line(text.replace("\n", " ")))
 
 
 def _speed(snapshot: RunSnapshot) -> list[Text]:
@@ -174,7 +189,7 @@ def _sections(snapshot: RunSnapshot, width: int) -> list[Text]:
         style = _SECTION_STYLES.get(name, "")
         begin, end = end, end + value
         bar.append("█" * (round(width * end / total) - round(width * begin / total)), style)
-        legend.append("■ ", style).append(f"{name} {formatting.percent(value / total, 0)}  ")
+        legend.append("■ ", style).append(f"{one_line(name)} {formatting.percent(value / total, 0)}  ")
     return [bar, legend]
 
 
@@ -193,7 +208,7 @@ def _ranks(snapshot: RunSnapshot, room: int) -> list[Text]:
         style = "yellow" if state in slow else ""
         waiting = "" if state.waiting is None else formatting.percent(state.waiting, 0)
         found.append(
-            Text(f"{state.rank:>5} {state.host:<{hosts}} waits {waiting:>4}  {_doing(snapshot, state)}", style)
+            _text(f"{state.rank:>5} {state.host:<{hosts}} waits {waiting:>4}  {_doing(snapshot, state)}", style)
         )
     if len(shown) < len(ordered) and room > 1:
         found.append(Text(f"      and {formatting.count(len(ordered) - len(shown), 'rank')} more", _QUIET))
@@ -222,8 +237,8 @@ def _notices(snapshot: RunSnapshot) -> list[Text]:
     if "error" in summary:
         found.append(_labelled("error", "bold red", str(summary["error"])))
     if snapshot.status == "killed":
-        found.append(Text("all ranks have ended without a summary", "bold red"))
+        found.append(Text("no rank writes here any more, and none has left a summary", "bold red"))
     if snapshot.status == "not begun":
-        begun = f"its directory exists since {time.strftime('%H:%M:%S', time.localtime(snapshot.heard))}"
+        begun = f"it is starting; last sign of life at {time.strftime('%H:%M:%S', time.localtime(snapshot.heard))}"
         found.append(Text(begun if snapshot.heard else "waits for it to begin", _QUIET))
     return found

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from contextlib import suppress
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.run_dir.tail import TailLines
+from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.train.callbacks.callback import RunInfo
-from hpctrain.train.callbacks.metrics import line_of
-from hpctrain.train.callbacks.rank_log import NOTE
-from hpctrain.watch.rank_states import RankReader, RankState
+from hpctrain.train.callbacks.metric_history import MetricHistory
+from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
 
 SILENT_SECONDS = 60.0
-"""Seconds without a write after which a run counts as silent."""
+"""Seconds without a sign of life after which a run counts as silent."""
+
+MOST_LINES = 2000
+"""Number of steps, and of evaluations, from which the curves are drawn: several for each column of dots."""
 
 _LINES_FOR_SPEED = 5
+_FAILED_RANK = re.compile(r"rank (\d{1,9}): ")
 _CODES = {"completed": 0, "preempted": Preempted.exit_code}
 _SECONDS_TO_DIE = 5.0  # maximum time between the end of all ranks and the summary
 
@@ -32,12 +37,13 @@ class RunSnapshot:
 
     Attributes:
         info: content of run.json; None before training begins.
-        lines: lines of metrics.jsonl.
+        lines: lines of metrics.jsonl; of a long run an even sample, and the newest.
         summary: content of summary.json; None while the run continues.
         notes: notes of the run, oldest first.
         stall: first line of the newest stall report; "" without one.
         ranks: states of the ranks with flight records in this directory.
-        now, heard: time of this snapshot, and of the last write to any file; seconds since 1970.
+        now, heard: time of this snapshot, and of the last sign of life of the run; seconds since 1970.
+        world_size: number of ranks of the newest start; 0: unknown.
     """
 
     run_dir: RunDir
@@ -49,6 +55,7 @@ class RunSnapshot:
     ranks: Sequence[RankState]
     now: float
     heard: float
+    world_size: int = 0
 
     @property
     def status(self) -> str:
@@ -100,57 +107,86 @@ class RunSnapshot:
     @property
     def _is_gone(self) -> bool:
         """Whether all ranks, on this machine, have ended without a summary."""
-        states = self.ranks if self.info and len(self.ranks) == self.info.world_size else ()
+        states = self.ranks if len(self.ranks) >= min(self.world_size, FILES_AT_ONCE) else ()
         return bool(states) and all(state.ended for state in states) and self.now - self.heard > _SECONDS_TO_DIE
 
 
 class Watcher:
-    """Reads the files of a run repeatedly; content that was read before is not read again."""
+    """Reads the files of a run repeatedly, in memory that does not grow with the run. Nothing is read twice.
+
+    The state of the run follows from the contents of its files, so that a copy has the same.
+    """
 
     def __init__(self, run_dir: RunDir) -> None:
         self._run_dir = run_dir
-        self._metrics = TailLines(run_dir.metrics)
-        self._log = TailLines(run_dir.rank_log(0))
-        self._stalls = TailLines(run_dir.stalls)
+        self._metrics = MetricHistory(run_dir.metrics, MOST_LINES)
+        self._logs: dict[int, RunLog] = {}
         self._ranks = RankReader(run_dir)
-        self._lines: list[dict[str, Any]] = []
+        self._grown = 0.0
 
     def look(self) -> RunSnapshot:
         """Take a snapshot of the run."""
-        begun = _written(self._run_dir.begin)
+        # In this order: a summary may be newer than the log and run.json that it is compared with, but never older.
+        start = self._newest_start(0)
         info = _info(_content(self._run_dir.begin))
-        ended = _written(self._run_dir.summary) >= begun  # otherwise it belongs to an earlier part of the run
-        summary = _content(self._run_dir.summary) if ended else None
-        lines = self._read_lines()
-        self._log.read()
-        self._stalls.read()
-        ranks = self._ranks.look(info.world_size if info else 0)
-        heard = [begun, self._metrics.written, self._log.written, *(state.since for state in ranks)]
-        return RunSnapshot(
+        summary = _content(self._run_dir.summary)
+        lines = self._metrics.read()
+        world_size = start.world_size or (info.world_size if info else 0)
+        ranks = self._ranks.look(world_size)
+        now = time.time()
+        if self._metrics.has_grown:
+            self._grown = now
+        # A log without time zones that was written further east seems to lie in the future.
+        logged = start.heard if start.heard < now + SILENT_SECONDS else 0.0
+        heard = max(logged, self._grown, *(state.since for state in ranks))
+        last = self._newest_start(max(world_size - 1, 0))  # reports stalls if rank 0 cannot
+        stalled, stall = max(start.stall, last.stall)
+        snapshot = RunSnapshot(
             run_dir=self._run_dir,
             info=info,
             lines=lines,
-            summary=summary,
-            notes=[*(info.notes if info else ()), *_notes(self._log.lines)],
-            stall=_stall(self._stalls.lines, self._stalls.written) if self._stalls.written >= begun else "",
+            summary=summary if summary is not None and self._is_newest(summary, info, start) else None,
+            notes=[*(info.notes if info else ()), *start.notes],
+            stall=stall and f"{time.strftime('%H:%M:%S', time.localtime(stalled))} {stall}",
             ranks=ranks,
-            now=time.time(),
-            heard=max(heard),
+            now=now,
+            heard=heard or _file_time(self._run_dir),
+            world_size=world_size,
         )
+        return replace(snapshot, summary=None) if _starts_again(snapshot, start) else snapshot
 
-    def _read_lines(self) -> Sequence[Mapping[str, Any]]:
-        new = self._metrics.read()
-        if len(new) == len(self._metrics.lines):  # the file was replaced: the run continues from an earlier step
-            self._lines = []
-        self._lines += [line for line in map(line_of, new) if line is not None]
-        return self._lines
+    def _newest_start(self, rank: int) -> RunStart:
+        if rank not in self._logs:
+            self._logs[rank] = RunLog(self._run_dir.rank_log(rank))
+        return self._logs[rank].newest_start()
+
+    def _is_newest(self, summary: Mapping[str, Any], info: RunInfo | None, start: RunStart) -> bool:
+        """Whether the summary is that of the newest training: a run that continues keeps the earlier one meanwhile."""
+        if info is None or start.has_ended:
+            return True
+        if "startup_seconds" in summary:  # no two starts take exactly as long
+            return bool(summary["startup_seconds"] == info.startup_seconds)
+        failed = _FAILED_RANK.match(str(summary.get("error")))
+        if not failed or start.number <= 1:
+            return True
+        rank = int(failed[1])
+        return rank < start.world_size and self._newest_start(rank).has_failed
 
 
-def _written(path: Path) -> float:
-    try:
-        return path.stat().st_mtime
-    except OSError:
-        return 0.0
+def _starts_again(snapshot: RunSnapshot, start: RunStart) -> bool:
+    """Whether a job is about to continue a run that has ended. If it never gets to train, the earlier end holds."""
+    is_starting = start.number > 1 and not (start.has_begun or start.has_failed)
+    has_lost_ranks = any(state.ended and state.since >= start.started for state in snapshot.ranks)
+    return is_starting and not has_lost_ranks and snapshot.now - snapshot.heard <= SILENT_SECONDS
+
+
+def _file_time(run_dir: RunDir) -> float:
+    """The last write, for a run whose logs were removed: nothing else then has a time."""
+    times = [0.0]
+    for path in (run_dir.begin, run_dir.metrics):
+        with suppress(OSError):
+            times.append(path.stat().st_mtime)
+    return max(times)
 
 
 def _content(path: Path) -> dict[str, Any] | None:
@@ -169,16 +205,3 @@ def _info(content: dict[str, Any] | None) -> RunInfo | None:
         return RunInfo(**{**known, "run_dir": Path(known["run_dir"]), "notes": tuple(known["notes"])})
     except (KeyError, TypeError):
         return None
-
-
-def _notes(lines: Sequence[str]) -> list[str]:
-    """The notes in a log of rank 0 since the run was started or resumed."""
-    begins = [place for place, line in enumerate(lines) if " INFO rank 0 of " in line]
-    since = lines[begins[-1] :] if begins else lines
-    return [text for line in since if (text := line.partition(f" WARNING {NOTE}")[2])]
-
-
-def _stall(lines: Sequence[str], written: float) -> str:
-    reports = [line for line in lines if " has waited for " in line]
-    moment = time.strftime("%H:%M:%S", time.localtime(written))
-    return f"{moment} {reports[-1].removeprefix('hpctrain: ')}" if reports else ""

@@ -11,6 +11,7 @@ from typing import Any
 
 from hpctrain.costs.links import LINKS, link_of
 from hpctrain.errors import InputError
+from hpctrain.run_dir.run_log import RunLog
 from hpctrain.study.fit import Fit, fit
 from hpctrain.study.forecast import Forecast, Scaling, forecast, world_sizes
 from hpctrain.study.measurement import Measurement
@@ -157,8 +158,9 @@ def _description(measured: MeasuredRuns) -> Iterator[str]:
 
 
 def _time(measured: MeasuredRuns, choose: Any) -> str:
-    """When the first or the last run ended, by its summary; "" without runs."""
-    times = [run.run_dir.summary.stat().st_mtime for _, run in measured.finished]
+    """When the first or the last run ended, by its log, since copying changes the times of files; "" without logs."""
+    ends = (RunLog(run.run_dir.rank_log(0)).newest_start().heard for _, run in measured.finished)
+    times = [end for end in ends if end]
     return datetime.fromtimestamp(choose(times)).astimezone().isoformat(timespec="seconds") if times else ""
 
 

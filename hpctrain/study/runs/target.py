@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-import numpy as np
 
 from hpctrain.data.open import has_test_data
 from hpctrain.errors import InputError
@@ -54,26 +52,32 @@ class Target:
         """Whether an evaluation with this `value` has reached the target."""
         return value >= self.value if self.metric in MORE_IS_BETTER else value <= self.value
 
-    def seconds(self, lines: Sequence[Mapping[str, Any]]) -> float | None:
+    def seconds(self, lines: Iterable[Mapping[str, Any]]) -> float | None:
         """Training time, without evaluations, until the target was first reached; None if it was not.
 
         `lines` are those of metrics.jsonl. Seconds of a step's line are means since the line before.
         """
-        evaluated = ((line["step"], line.get(f"{_TEST}{self.metric}")) for line in lines)
-        found = [step for step, value in evaluated if value is not None and self.is_reached(value)]
-        if not found:
-            return None
-        logged = [(line["step"], sum(line["seconds"].values())) for line in lines if "seconds" in line]
-        steps = np.array([0, *(step for step, _ in logged)], float)
-        passed = np.cumsum([0.0, *np.diff(steps) * [seconds for _, seconds in logged]])
-        return float(np.interp(found[0], steps, passed))
+        reached, step, passed = None, 0, 0.0
+        for line in lines:
+            value = line.get(f"{_TEST}{self.metric}")
+            if reached is None and value is not None and self.is_reached(value):
+                reached = line["step"]
+            if "seconds" in line:
+                until = line["step"] if reached is None else min(line["step"], reached)
+                passed += (until - step) * sum(line["seconds"].values())
+                step = until
+            if reached is not None and step >= reached:
+                break
+        return None if reached is None else passed
 
 
-def read_lines(path: Path) -> list[dict[str, Any]]:
-    """The whole lines of a metrics.jsonl; none without the file."""
-    lines = []
-    with suppress(OSError):
-        for text in path.read_text(encoding="utf-8", errors="replace").splitlines():
-            with suppress(ValueError):  # a killed run may leave half a line
-                lines.append(json.loads(text))
-    return [line for line in lines if isinstance(line, dict) and isinstance(line.get("step"), int)]
+def read_lines(path: Path) -> Iterator[dict[str, Any]]:
+    """The whole lines of a metrics.jsonl, one at a time; none without the file."""
+    with suppress(OSError), path.open(encoding="utf-8", errors="replace") as file:
+        for text in file:
+            try:
+                line = json.loads(text)
+            except ValueError:  # a killed run may leave half a line
+                continue
+            if isinstance(line, dict) and isinstance(line.get("step"), int):
+                yield line

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.train.callbacks.callback import Callback, RunInfo
-from hpctrain.train.callbacks.metrics import read_metrics
+from hpctrain.train.callbacks.metric_history import MetricHistory
 from hpctrain.train.callbacks.picture import QUIET, new_figure, write_picture
 
 if TYPE_CHECKING:
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 Lines = Sequence[Mapping[str, Any]]
+
+_MOST_LINES = 20_000  # of a longer run an even sample is drawn
 
 # After Okabe and Ito (2008): they differ for any colour vision, and have labels in any case
 _TRAIN, _TEST = "#0072B2", "#D55E00"
@@ -51,7 +53,7 @@ class Curves(Callback):
         write_picture(self._image, self._draw, self._note)
 
     def _draw(self) -> Figure | None:
-        lines = read_metrics(self._metrics)
+        lines = MetricHistory(self._metrics, _MOST_LINES).read()
         return draw(lines, self._title) if any("loss" in line for line in lines) else None
 
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -55,7 +55,7 @@ class Metrics(MetricLines):
     def _open(self, condition: Callable[[Mapping[str, Any]], bool]) -> None:
         """With the lines that fulfil the condition."""
         try:
-            lines = [*filter(condition, read_metrics(self._path))]
+            lines = filter(condition, read_metrics(self._path))
             with whole_file(self._path) as file:
                 file.writelines(f"{json.dumps(line)}\n".encode() for line in lines)
             self._close()
@@ -101,15 +101,14 @@ class Metrics(MetricLines):
         return HpctrainError(f"cannot write {self._path}: {error.strerror}")
 
 
-def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """Every complete line of a metrics.jsonl; none if there is no file.
+def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
+    """Every complete line of a metrics.jsonl, one at a time; none if there is no file.
 
     A line that a killed run left incomplete is skipped.
     """
-    if not path.exists():
-        return []
-    texts = path.read_text(encoding="utf-8", errors="replace").splitlines()
-    return [line for line in map(line_of, texts) if line is not None]
+    if path.exists():
+        with path.open(encoding="utf-8", errors="replace") as file:
+            yield from filter(None, map(line_of, file))
 
 
 def line_of(text: str) -> dict[str, Any] | None:

@@ -8,10 +8,8 @@ from datetime import datetime
 from pathlib import Path
 
 from hpctrain.printable import one_line
+from hpctrain.run_dir.run_log import NOTE
 from hpctrain.train.callbacks.callback import Callback, StepRecord
-
-NOTE = "note: "
-"""Prefix of a note in the log."""
 
 _ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
 

@@ -86,3 +86,17 @@ def test_nothing_to_choose_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.chdir(tmp_path / "runs/queued")
     with pytest.raises(InputError, match=r"^there are no runs; use .*/queued/runs: none$"):
         find_run()
+
+
+def test_the_newest_run_stays_the_newest_in_a_copy(runs: Path) -> None:
+    """The job.json of 2026-01 has the newest time; 2025 was continued last, by the clocks of different zones."""
+    starts = {
+        "2025": ["2025-01-01 10:00:00,000", "2026-03-01 09:30:00.000+00:00"],
+        "2026-01": ["2026-01-01 10:00:00,000"],
+        "2026-02": ["2026-03-01 10:00:00.000+01:00"],
+    }
+    for name, times in starts.items():
+        (runs / "digits" / name / "logs").mkdir()
+        log = "".join(f"{time} INFO rank 0 of 1 on node\n" for time in times)
+        (runs / "digits" / name / "logs/rank-0000.log").write_text(log)
+    assert find_run("digits").path.resolve() == runs / "digits/2025"

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.run_dir.tail import Tail, TailLines
+from hpctrain.run_dir.tail import BLOCK_BYTES, Tail
 
 
 @pytest.fixture
@@ -42,31 +42,36 @@ def test_no_file_is_no_text(tmp_path: Path) -> None:
 
 def test_missing_then_growing_then_replaced(tmp_path: Path) -> None:
     path = tmp_path / "f"
-    tail = TailLines(path)
-    assert (tail.read(), tail.lines, tail.written) == ([], [], 0.0)
+    tail = Tail(path)
+    assert tail.read() == ""
     path.write_text("one\ntw")
-    assert tail.read() == ["one"]
+    assert [(block, tail.begins) for block in tail.blocks()] == [(b"", True), (b"one\n", False)]
     with path.open("a") as file:
         file.write("o\nthree\n")
-    assert tail.read() == ["two", "three"]
-    assert tail.read() == []
-    assert tail.lines == ["one", "two", "three"]
-    assert tail.written == path.stat().st_mtime
-    (tmp_path / "g").write_text("new and longer than before\n")
+    assert [(block, tail.begins) for block in tail.blocks()] == [(b"two\nthree\n", False)]
+    (tmp_path / "g").write_text("one\ntwo\nthree\nand more\n")
     os.replace(tmp_path / "g", path)
-    assert tail.read() == tail.lines == ["new and longer than before"]
+    assert tail.read() == "one\ntwo\nthree\nand more\n"
     path.unlink()
-    assert tail.read() == []
-    assert tail.lines == ["new and longer than before"]
+    assert tail.read() == ""
 
 
-def test_a_file_that_was_cut_is_read_anew(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", ["a\n", "new and longer than before\n"])
+def test_a_file_that_was_overwritten_is_read_anew(tmp_path: Path, text: str) -> None:
     path = tmp_path / "f"
     path.write_text("one\ntwo\n")
-    tail = TailLines(path)
+    tail = Tail(path)
     tail.read()
-    path.write_text("a\n")
-    assert tail.read() == tail.lines == ["a"]
+    path.write_text(text)
+    assert tail.read() == text
+
+
+def test_a_line_without_end_comes_in_blocks(tmp_path: Path) -> None:
+    """A node that crashes may leave megabytes of zeros."""
+    (tmp_path / "f").write_bytes(bytes(3 * BLOCK_BYTES) + b"\nlast\n")
+    blocks = list(Tail(tmp_path / "f").blocks())
+    assert max(map(len, blocks)) == BLOCK_BYTES + 1
+    assert blocks[-1] == b"\nlast\n"
 
 
 @given(st.lists(st.binary(max_size=12).map(lambda data: data.replace(b"a", b"\n")), max_size=8))
@@ -74,12 +79,12 @@ def test_however_it_grows_the_lines_are_those_of_the_file(pieces: list[bytes]) -
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "f"
         path.touch()
-        tail = TailLines(path)
+        tail = Tail(path)
         read: list[str] = []
         for piece in pieces:
             with path.open("ab") as file:
                 file.write(piece)
-            read += tail.read()
+            read += tail.read().split("\n")[:-1]
         whole = b"".join(pieces)
         expected = [line.decode(errors="replace") for line in whole.split(b"\n")[:-1]]
-        assert read == tail.lines == expected
+        assert read == expected

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +42,18 @@ def test_rows_fits_and_what_they_are_of(tmp_path: Path) -> None:
     assert [row.case.allocation.world_size for row in study.fits[""].left_out.rows]
     assert study.description[0] == "model: cnn, 1,000 weights, float32, numpy"
     assert (study.name, study.target, study.forecasts) == ("digits_cnn", "test_accuracy=0.2", {})
-    assert study.began <= study.ended
     assert study.environment["nodes"][0]["cpu"] == "fast"
+
+
+def test_the_period_is_that_of_the_logs_and_not_of_the_files(tmp_path: Path) -> None:
+    plan = studied(tmp_path)
+    for minute, planned in enumerate(plan.runs):
+        log = planned.run_dir(tmp_path).rank_log(0)
+        log.parent.mkdir()
+        log.write_text(f"2026-11-21 10:{minute:02d}:00.000+00:00 INFO completed after step 40\n")
+    study = collect(plan, tmp_path)
+    assert datetime.fromisoformat(study.began) == datetime(2026, 11, 21, 10, 0, tzinfo=UTC)
+    assert datetime.fromisoformat(study.ended) == datetime(2026, 11, 21, 10, 11, tzinfo=UTC)
 
 
 def test_the_whole_training_is_that_of_the_job(tmp_path: Path) -> None:

@@ -83,6 +83,6 @@ def test_a_file_may_have_test_data_of_its_own(tmp_path: Path) -> None:
 
 
 def test_half_lines_are_passed_over(tmp_path: Path) -> None:
-    assert read_lines(tmp_path / "missing") == []
+    assert list(read_lines(tmp_path / "missing")) == []
     (tmp_path / "m").write_text('{"step": 1}\n[3]\n{"step": 2, "te')
-    assert read_lines(tmp_path / "m") == [{"step": 1}]
+    assert list(read_lines(tmp_path / "m")) == [{"step": 1}]

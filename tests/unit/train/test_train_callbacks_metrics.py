@@ -115,9 +115,9 @@ def test_a_run_from_the_start_begins_anew(tmp_path: Path) -> None:
 
 
 def test_reading_passes_over_what_is_not_a_line(tmp_path: Path) -> None:
-    assert read_metrics(tmp_path / "missing") == []
+    assert list(read_metrics(tmp_path / "missing")) == []
     (tmp_path / "m").write_bytes(b'\xff\xfe\n[]\n\n{"loss": 1}\n{"step": 1, "loss": 2}\n{"step": 2')
-    assert read_metrics(tmp_path / "m") == [{"step": 1, "loss": 2}]
+    assert list(read_metrics(tmp_path / "m")) == [{"step": 1, "loss": 2}]
 
 
 def test_a_file_that_cannot_be_written_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,6 +53,16 @@ def test_a_rank_that_has_ended_is_one_of_this_machine() -> None:
     assert not state_of(log([(1.0, 2.0)], gone.pid, "another")).ended
 
 
+def test_a_process_that_does_not_write_the_record_is_not_its_rank(tmp_path: Path) -> None:
+    """A copy of a live run, or a process id that is in use again."""
+    recorder = FlightRecorder(1, 2)
+    recorder.record_to(tmp_path / "a.flight")
+    (tmp_path / "copy.flight").write_bytes((tmp_path / "a.flight").read_bytes())
+    assert not state_of(log([(1.0, 2.0)]), tmp_path / "a.flight").ended
+    assert state_of(log([(1.0, 2.0)]), tmp_path / "copy.flight").ended
+    assert not state_of(log([(1.0, 2.0)]), (tmp_path / "a.flight").rename(tmp_path / "moved.flight")).ended
+
+
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 10)), min_size=4, max_size=20))
 def test_the_share_of_waiting_counts_each_moment_once(calls: list[tuple[int, int]]) -> None:
     """Calls may lie in each other, and overlap where some are asynchronous: the oracle looks at each second."""

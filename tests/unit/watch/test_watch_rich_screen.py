@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from hpctrain.comm.flight_log import NOBODY, OPEN, Record
+from hpctrain.printable import printable
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.watch.rank_states import RankState
@@ -89,6 +91,23 @@ def test_stalls_notes_and_errors_are_told() -> None:
         "error  rank 3: ValueError: it is so",
     ]
     assert screen[0] == "job  failed  step 100/400 (25%)  epoch 2/5"
+
+
+def test_words_from_the_files_are_text() -> None:
+    name = "[red]Größe\x1b[2J\r\u202e\udcff"
+    info = replace(INFO, name=name, model=name)
+    shown = snapshot(info=info, notes=[name], stall=name, ranks=[RankState(0, name, CALL, 99.0, 0.5, False)])
+    screen = "\n".join(texts(replace(shown, run_dir=RunDir(Path(name))), 200))
+    assert screen.count(r"[red]Größe\x1b[2J\r\u202e\xff") == 6
+    assert printable(screen) == screen
+
+
+def test_a_terminal_without_unicode_gets_curves_of_stars() -> None:
+    screen = [line.plain for line in lines(snapshot(notes=["Größe"]), 60, 40, "ascii")]
+    assert all(line.isascii() and len(line) <= 60 for line in screen)
+    assert screen[1] == "=" * 15 + "-" * 45
+    assert screen[-1] == r"note   Gr\xf6\xdfe"
+    assert "***" in "".join(screen)
 
 
 def test_headlines() -> None:
