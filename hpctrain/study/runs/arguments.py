@@ -80,7 +80,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
             "--ranks-per-node is for --submit or --launcher: on a single machine all ranks are on one node"
         )
     if given.launcher and given.submit:
-        raise InputError("--launcher is for runs started here: with --submit the site profile (slurm/sites) sets it")
+        raise InputError("--launcher is for runs started here: with --submit the site profile (--site) sets it")
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
     asked = _asked(given, arguments)
@@ -153,7 +153,7 @@ def _new_parser() -> Parser:
     slurm.add_argument("--submit", action="store_true", help="a job for each number of ranks, one after the other")
     slurm.add_argument("--nodes", type=positive, metavar="N", help="nodes of the largest job")
     slurm.add_argument("--time", default="", help="time limit of each job in Slurm's notation: 2:00:00")
-    slurm.add_argument("--site", default="", help="site profile: slurm/sites/NAME.toml, or a path")
+    slurm.add_argument("--site", default="", help="site profile: NAME.toml, or a path; see `hpctrain new site`")
     slurm.add_argument("--partition", help="instead of the site's")
     slurm.add_argument("--account", help="instead of the site's")
     slurm.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
