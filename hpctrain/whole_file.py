@@ -1,16 +1,22 @@
-"""Atomic file writes: a file is complete or unchanged, whatever happens while it is written."""
+"""Atomic file writes: a file is complete or unchanged, whatever happens while it is written; and why one failed."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import math
 import os
+import resource
+import socket
+import stat
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from hpctrain.errors import HpctrainError
+
+_SLACK_BYTES = 2**20  # for the headers of files, and their last blocks
 
 
 @contextlib.contextmanager
@@ -18,7 +24,7 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
     """A file to fill, which is renamed to `path` when the block ends and its content is on the disk.
 
     If the block raises, or the file cannot be written (OSError: full disk, read-only directory), an earlier file
-    remains unchanged.
+    remains unchanged. The `strerror` of such an error is that of `why_not_written`.
     """
     partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
     try:
@@ -27,6 +33,10 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
             file.flush()
             os.fsync(file.fileno())
         os.replace(partial, path)
+    except OSError as error:
+        if error.strerror:
+            error.strerror = why_not_written(error, path)  # now, while the partial file takes its inode
+        raise
     finally:
         with contextlib.suppress(OSError):
             partial.unlink(missing_ok=True)
@@ -39,6 +49,78 @@ def write_whole(path: Path, content: bytes) -> None:
             file.write(content)
     except OSError as error:
         raise HpctrainError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def why_not_written(error: OSError, path: Path) -> str:
+    """The system's words for an error while `path` was written, and what is behind them and what to do, if known.
+
+    Call it before anything is cleaned up.
+    """
+    words = error.strerror or str(error)
+    if error.errno is None or words != os.strerror(error.errno):  # explained already
+        return words
+    with contextlib.suppress(OSError):
+        if cause := _cause(error.errno, _existing_folder(path)):
+            return f"{words}: {cause}"
+    return words
+
+
+def room_for(path: Path, num_bytes: int, why: str) -> str:
+    """The end of a message on `num_bytes` that could not be written to `path`, `why_not_written`, after cleaning up.
+
+    It compares them with the free space only if the file system was full.
+    """
+    needs = f"it needs {num_bytes:,} bytes"
+    if why != os.strerror(errno.ENOSPC):
+        return needs
+    try:
+        system = os.statvfs(_existing_folder(path))
+    except OSError:
+        return needs
+    free = system.f_bavail * system.f_frsize
+    if free < num_bytes + _SLACK_BYTES:
+        more = " and some for its headers" if free >= num_bytes else ""
+        return f"{needs}{more}, but only {free:,} are free"
+    return (
+        f"{needs}, and {free:,} are free now: other programs filled the file system meanwhile, or one of its servers "
+        "is full (lfs df)"
+    )
+
+
+def _cause(number: int, folder: Path) -> str:
+    host = socket.gethostname()
+    match number:
+        case errno.EFBIG if (limit := resource.getrlimit(resource.RLIMIT_FSIZE)[0]) != resource.RLIM_INFINITY:
+            return f"this process may write files of at most {limit:,} bytes: raise that limit (ulimit -f)"
+        case errno.EFBIG:
+            return f"the file system of {folder} does not support files of this size: use another one"
+        case errno.EDQUOT:
+            return (
+                f"your quota of bytes or of files in {folder} is used up, however much space is free: delete files "
+                "(see quota -s, lfs quota or mmlsquota)"
+            )
+        case errno.ENOSPC if (system := os.statvfs(folder)).f_files and not system.f_favail:
+            return f"the file system of {folder} has used all its {system.f_files:,} inodes (df -i): delete files"
+        case errno.EACCES | errno.EPERM:
+            status = folder.stat()
+            return (
+                f"user {os.geteuid()} may not write there ({folder} is {stat.filemode(status.st_mode)}, of user "
+                f"{status.st_uid} and group {status.st_gid})"
+            )
+        case errno.EROFS:
+            return f"{folder} is mounted read-only on {host}: use a folder that this node may write to"
+        case errno.EIO | errno.ESTALE:
+            return f"the disk or the file server of {folder} has failed on {host}: tell its administrators"
+        case errno.EMFILE:
+            limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+            return f"this process may have {limit:,} of them: raise that limit (ulimit -n)"
+    return ""
+
+
+def _existing_folder(path: Path) -> Path:
+    """The nearest folder at or above `path` that this process can see."""
+    path = path.absolute()
+    return next((folder for folder in (path, *path.parents) if os.path.isdir(folder)), path)
 
 
 def write_json(path: Path, value: Any) -> None:

@@ -11,7 +11,7 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import num_bytes, write_tensors
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import whole
-from hpctrain.whole_file import whole_file
+from hpctrain.whole_file import room_for, whole_file, why_not_written
 
 
 class _Array:
@@ -38,6 +38,6 @@ def export(checkpoint: Checkpoint, path: Path) -> int:
             for _ in write_tensors(file, arrays):
                 pass
     except OSError as error:
-        needed = sum(map(num_bytes, arrays.values()))
-        raise CheckpointError(f"cannot write {path}: {error.strerror}; it needs {needed:,} bytes") from error
+        needed, why = sum(map(num_bytes, arrays.values())), why_not_written(error, path)
+        raise CheckpointError(f"cannot write {path}: {why}; {room_for(path, needed, why)}") from error
     return len(arrays)

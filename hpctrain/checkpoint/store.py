@@ -28,6 +28,7 @@ from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.reader import Checkpoint, read
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError
+from hpctrain.whole_file import why_not_written
 
 _TAIL_BYTES = 64 * 2**20  # of a file, for `write_back`: the system visits every cached page of the range
 
@@ -63,7 +64,8 @@ def prune(directory: Path, keep: int) -> None:
             os.rename(path, hidden(path, "partial"))
         tidy(directory)
     except OSError as error:
-        raise CheckpointError(f"cannot remove old checkpoints in {directory}: {error.strerror}") from error
+        why = why_not_written(error, directory)
+        raise CheckpointError(f"cannot remove old checkpoints in {directory}: {why}") from error
 
 
 def make(partial: Path) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import shutil
+import socket
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -30,6 +30,7 @@ from hpctrain.checkpoint.tensor_file import Values, num_bytes, write_tensors
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import Shard, share_out
+from hpctrain.whole_file import room_for, why_not_written
 
 Held = tuple[Shard, Values]
 """A part of an array with its values, which are bools, integers, floats or complex64."""
@@ -62,6 +63,14 @@ class _Rows:
         return self.values[self.rows.start + start : self.rows.start + stop]
 
 
+@dataclass(frozen=True)
+class _Failure:
+    """Why a rank could not write, and where: a file and a rank, as the end of a sentence."""
+
+    why: str
+    where: str
+
+
 class Writer:
     """A checkpoint that is being written. All ranks create one, and call its methods in the same order.
 
@@ -89,7 +98,7 @@ class Writer:
         self._num_bytes = 0  # bytes to be written by this rank
         self._is_watched = is_watched
         self._undefined: set[str] = set()
-        self._failure = ""
+        self._failure: _Failure | None = None  # the first one
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._syncs: list[Future[None]] = []  # files being flushed to disk
         self._partial = comm.gather_objects(store.hidden(self._final, "partial"))[0]
@@ -144,7 +153,7 @@ class Writer:
         self._comm.idle_barrier()
         gathered = self._comm.gather_objects((self._files, self._num_bytes, self._failure))
         if self._comm.rank == 0:
-            self._failure = next((failure for *_, failure in gathered if failure), "")
+            self._failure = next((failure for *_, failure in gathered if failure), None)
             if not self._failure:
                 with self._noting_failure():
                     self._publish({name: entry for files, *_ in gathered for name, entry in files.items()})
@@ -153,10 +162,9 @@ class Writer:
         failure = self._comm.gather_objects(self._failure)[0]
         if failure:
             needed = len(self._state) + sum(num_bytes for _, num_bytes, _ in gathered)
-            free = shutil.disk_usage(next(path for path in self._final.absolute().parents if path.exists())).free
             raise CheckpointError(
-                f"cannot write the checkpoint {self._final}: {failure}; it needs {needed:,} bytes, but only "
-                f"{free:,} are free. Earlier checkpoints are not affected"
+                f"cannot write the checkpoint {self._final}: {failure.why}{failure.where}; "
+                f"{room_for(self._final, needed, failure.why)}. Earlier checkpoints are not affected"
             )
         return self._final
 
@@ -165,10 +173,16 @@ class Writer:
         try:
             yield
         except (OSError, CheckpointError) as error:
-            words = f"{error}"
-            if isinstance(error, OSError) and error.strerror:
-                words = error.strerror + (f" ({Path(error.filename).name})" if error.filename else "")
-            self._failure = words + (f", says rank {self._comm.rank}" if self._comm.rank else "")
+            self._failure = self._failure or self._explained(error)
+
+    def _explained(self, error: OSError | CheckpointError) -> _Failure:
+        who = f", says rank {self._comm.rank}" if self._comm.rank else ""
+        if isinstance(error, CheckpointError):
+            return _Failure(str(error), who)
+        why = why_not_written(error, self._final)
+        if isinstance(error, FileNotFoundError) and self._comm.rank:
+            why += f": {socket.gethostname()} does not see the folder of rank 0, but all nodes must share it"
+        return _Failure(why, (f" ({Path(error.filename).name})" if error.filename else "") + who)
 
     def _write_file(self, file_name: str, tensors: Mapping[str, Held]) -> None:
         if "__metadata__" in tensors:

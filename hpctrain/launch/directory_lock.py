@@ -28,6 +28,7 @@ from typing import Any
 
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.launch.environment import slurm_job_id, slurm_restarts
+from hpctrain.whole_file import why_not_written
 
 LOCK = ".lock"
 SECONDS_FOR_THE_DYING = 5.0
@@ -80,7 +81,7 @@ def _writing(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise EnvironmentProblem(f"{path} cannot be written: {error.strerror}") from None
+        raise EnvironmentProblem(f"{path} cannot be written: {why_not_written(error, path)}") from None
 
 
 def _open(path: Path) -> tuple[int, bool]:

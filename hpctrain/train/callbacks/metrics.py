@@ -28,7 +28,7 @@ from typing import Any, TextIO
 from hpctrain.errors import HpctrainError
 from hpctrain.train.callbacks.callback import EvaluationRecord, RunInfo, StepRecord
 from hpctrain.train.callbacks.metric_lines import MetricLines
-from hpctrain.whole_file import finite, whole_file
+from hpctrain.whole_file import finite, whole_file, why_not_written
 
 
 class Metrics(MetricLines):
@@ -98,7 +98,7 @@ class Metrics(MetricLines):
             raise self._failure(error) from error
 
     def _failure(self, error: OSError) -> HpctrainError:
-        return HpctrainError(f"cannot write {self._path}: {error.strerror}")
+        return HpctrainError(f"cannot write {self._path}: {why_not_written(error, self._path)}")
 
 
 def read_metrics(path: Path) -> Iterator[dict[str, Any]]:

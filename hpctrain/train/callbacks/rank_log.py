@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.errors import HpctrainError
 from hpctrain.printable import one_line
 from hpctrain.run_dir.run_log import NOTE
 from hpctrain.train.callbacks.callback import Callback, StepRecord
+from hpctrain.whole_file import why_not_written
 
 _ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
 
@@ -21,9 +24,19 @@ class _LogLine(logging.Formatter):
         return f"{moment} {record.levelname} {one_line(record.getMessage())}"
 
 
+class _LogFile(logging.FileHandler):
+    def handleError(self, record: logging.LogRecord) -> None:
+        """Drop a line that the disk does not take: the next file of the run reports why, without a traceback."""
+        if not isinstance(sys.exception(), OSError):
+            super().handleError(record)
+
+
 def log_file(path: Path) -> logging.Handler:
-    """A handler that appends to the log of a rank."""
-    handler = logging.FileHandler(path, encoding="utf-8")
+    """A handler that appends to the log of a rank. Raises HpctrainError if that cannot be opened."""
+    try:
+        handler = _LogFile(path, encoding="utf-8")
+    except OSError as error:
+        raise HpctrainError(f"cannot write {path}: {why_not_written(error, path)}") from error
     handler.setFormatter(_LogLine())
     return handler
 

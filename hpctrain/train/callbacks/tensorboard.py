@@ -17,6 +17,7 @@ from typing import Any
 
 from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.train.callbacks.metric_lines import MetricLines, NoteOnce, scalars
+from hpctrain.whole_file import why_not_written
 
 _FLUSH_SECONDS = 10.0
 """Interval between two flushes of the file, which can be slow on a shared file system."""
@@ -82,4 +83,5 @@ class TensorBoard(MetricLines):
 
     def _give_up(self, error: OSError) -> None:
         self._records = None
-        self._note(f"no more metrics go to TensorBoard: {self._folder} cannot be written: {error.strerror}")
+        why = why_not_written(error, self._folder)
+        self._note(f"no more metrics go to TensorBoard: {self._folder} cannot be written: {why}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import resource
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from hpctrain.checkpoint import manifest, store
+from hpctrain.checkpoint.export import export
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError
 
@@ -399,11 +401,61 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(disk)], check=True)
 
 
+def test_a_disk_without_inodes_or_a_read_only_one_is_not_called_full(tiny_disk: Path) -> None:
+    write(tiny_disk, 1, shards(1.0), STATE)
+    system = os.statvfs(tiny_disk)
+    inodes = system.f_files - system.f_ffree + 2  # the checkpoint fails after its first file
+    for option, cause in {f"nr_inodes={inodes}": f"all its {inodes} inodes", "ro": "mounted read-only on"}.items():
+        subprocess.run(["mount", "-o", f"remount,{option}", str(tiny_disk)], check=True)
+        with pytest.raises(CheckpointError, match=cause) as raised:
+            write(tiny_disk, 2, shards(2.0), STATE)
+        assert "are free" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("number", "cause"),
+    [
+        (errno.EDQUOT, "Disk quota exceeded: your quota of bytes or of files"),
+        (errno.EACCES, r"Permission denied: user \d+ may not write there .* is drwx"),
+        (errno.EIO, "Input/output error: the disk or the file server"),
+        (errno.EFBIG, "File too large: the file system .* does not support"),
+        (errno.EMFILE, r"ulimit -n"),
+        (errno.ENOSPC, r"needs [\d,]+ bytes, and [\d,]+ are free now"),
+    ],
+)
+def test_a_failed_save_names_its_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, cause: str
+) -> None:
+    def fsync(descriptor: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    write(tmp_path, 1, shards(1.0), STATE)
+    monkeypatch.setattr(os, "fsync", fsync)
+    for save in (
+        lambda: write(tmp_path, 2, shards(2.0), STATE),
+        lambda: export(newest(tmp_path)[0], tmp_path / "weights.safetensors"),
+    ):
+        with pytest.raises(CheckpointError, match=cause) as raised:
+            save()
+        assert "but only" not in str(raised.value)
+
+
+def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (2**22, before[1]))
+    try:
+        with pytest.raises(CheckpointError, match=r"at most 4,194,304 bytes.*ulimit -f") as raised:
+            write(tmp_path, 1, {"model": {"x": np.zeros(2**20)}}, STATE)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    assert "are free" not in str(raised.value)
+
+
 def test_a_full_disk_is_told_and_the_earlier_checkpoint_stays(tiny_disk: Path) -> None:
     write(tiny_disk, 1, shards(1.0), STATE)
     for array in (np.zeros(100_000), np.zeros(4_000)):  # the disk is full in the first write, or close to the last
         with pytest.raises(
-            CheckpointError, match=r"No space left on device.*needs [\d,]+ bytes, but only [\d,]+ are free"
+            CheckpointError, match=r"No space left on device.*needs [\d,]+ bytes.*, but only [\d,]+ are free"
         ):
             write(tiny_disk, 2, {"model": {"x": array}, "optimizer": {"x": array}}, STATE)
         assert [path.name for path in tiny_disk.iterdir()] == ["step-00000001"]
