@@ -10,8 +10,11 @@ Names are loaded when they are first used, so that importing the package costs n
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from hpctrain.deprecated import MovedModuleFinder
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group as Group
@@ -89,6 +92,8 @@ _HOMES = {
 }
 
 __all__ = sorted(_HOMES)
+
+sys.meta_path.append(MovedModuleFinder())
 
 
 def __getattr__(name: str) -> Any:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # --help loads no NumPy
 
 _EPILOG = """\
 PATH is a run directory, its checkpoints, or one checkpoint; `show` and `export` take the newest that is complete.
+A PATH without a command is verified.
 
 Exit codes: 0 done; 1 a checkpoint is damaged, there is none, or the file cannot be written; 2 bad input.
 """
@@ -40,6 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         its.add_argument("path", metavar="PATH", type=Path)
         its.set_defaults(command=command)
     its.add_argument("file", metavar="FILE", type=Path, help="output file, e.g. model.safetensors")
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
+        arguments = ["verify", *arguments]
     given = parser.parse_args(arguments)
     try:
         return int(given.command(given))

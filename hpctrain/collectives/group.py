@@ -30,6 +30,7 @@ from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import Solo
 from hpctrain.comm.traffic_counter import TrafficCounter
+from hpctrain.deprecated import RenamedAttribute
 
 T = TypeVar("T")
 
@@ -56,6 +57,8 @@ class Group(AsynchronousCalls):
         worker: the background thread for asynchronous calls of this group and those split from it.
         tuning: the tables from which "auto" chooses. `thresholds` is its choice for this group, by number of bytes.
     """
+
+    ladder = RenamedAttribute("thresholds")
 
     def __init__(
         self,

@@ -21,12 +21,14 @@ from hpctrain.costs.imbalance import Spread
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import LINK_COLUMNS, Allocation
+from hpctrain.deprecated import RenamedAttribute, renamed_arguments
 from hpctrain.errors import SettingsError
 
 ALPHAS = tuple(column for column, name in enumerate(LINK_COLUMNS) if name.endswith("alpha"))
 BETWEEN = tuple(LINK_COLUMNS.index(name) for name in ("between.alpha", "between.beta", "queued.beta"))
 
 
+@renamed_arguments(placement="allocation")
 @dataclass(frozen=True)
 class Case:
     """A job on some ranks, to be measured or predicted.
@@ -44,6 +46,8 @@ class Case:
     model_bytes: float
     batch_per_rank: float
     mesh: tuple[tuple[str, int], ...] = ()
+
+    placement = RenamedAttribute("allocation")
 
     def __str__(self) -> str:
         place = self.allocation

@@ -12,6 +12,7 @@ from zlib import crc32
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
+from hpctrain.deprecated import RenamedAttribute, renamed_arguments, warn
 from hpctrain.errors import MeshError, SettingsError
 from hpctrain.job.limits import check_pipeline
 from hpctrain.job.sections.parallel import AXES
@@ -40,6 +41,7 @@ _WITH_STATE = ("gradient_sync", "weight_sync", "precision")  # parts of a plan w
 _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micro-batches are not too small
 
 
+@renamed_arguments(group="world", pace="execution_mode")
 @dataclass(frozen=True)
 class Plan:
     """How the ranks of `world` train one model together.
@@ -87,6 +89,21 @@ class Plan:
     verify_action: str = "stop"
     notes: tuple[str, ...] = ()
     parts: Mapping[str, Parts] = field(default_factory=dict)
+
+    group = RenamedAttribute("world")
+    pace = RenamedAttribute("execution_mode")
+
+    @property
+    def mesh(self) -> Mesh:
+        """Deprecated: the axis "data" as a mesh."""
+        warn("Plan.mesh", "axes")
+        return Mesh({"data": self.axes["data"].size})
+
+    @property
+    def workers(self) -> tuple[int, ...]:
+        """Deprecated: the ranks on "data" that read samples."""
+        warn("Plan.workers", "num_readers")
+        return tuple(range(self.num_readers))
 
     @staticmethod
     def fit(settings: Parallel, world_size: int, nodes: Sequence[int] = ()) -> Mesh:
@@ -171,6 +188,7 @@ class Plan:
         return any(isinstance(its, BackwardWeight) for its in self.schedule)
 
     @classmethod
+    @renamed_arguments(group="world")
     def build(
         cls,
         world: Group,

@@ -27,6 +27,7 @@ from hpctrain.costs.cost_model import Case, StepTime, in_words
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import NODES_OF_THEIR_OWN, Allocation, Machine
+from hpctrain.deprecated import renamed_in
 from hpctrain.errors import SettingsError
 from hpctrain.study.fit import Fit
 
@@ -201,3 +202,6 @@ def pays_up_to(worlds: Iterable[tuple[int, Range, Range]], scaling: Scaling) -> 
             return last, f"At {size} ranks a step is no shorter than at {last}."
         last, shortest = size, seconds.value
     return last, ""
+
+
+__getattr__ = renamed_in(__name__)

@@ -17,7 +17,7 @@ from hpctrain.job.settings import Parallel
 Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
-BASE = {"errors", "version", "formatting", "plotting", "printable", "system_calls", "url", "whole_file"}
+BASE = {"errors", "deprecated", "version", "formatting", "plotting", "printable", "system_calls", "url", "whole_file"}
 MAY_IMPORT = {
     "layout": set(),
     "schedules": {"layout"},
