@@ -31,3 +31,8 @@ def secret_words(url: str) -> tuple[str, ...]:
     values = re.sub(r"[?&][^=&]*=", " ", url)
     words, shown = ({*re.findall(r"\w{3,}", text)} for text in (values, without_credentials(url)))
     return tuple(sorted(words - shown, key=len, reverse=True))
+
+
+def has_hidden_credentials(text: str) -> bool:
+    """Whether `without_credentials` has removed something from this URL."""
+    return is_url(text) and (f"{_HIDDEN}@" in text or f"?{_HIDDEN}" in text)

@@ -27,7 +27,20 @@ def load_job(path: str | Path | None = None, overrides: Sequence[str] = ()) -> J
     directory. Raises SettingsError with all errors in one message: for each its place, the value, what is allowed, and
     the most similar name for an unknown one.
     """
-    source = JobSource(None if path is None else Path(path), overrides)
+    return job_of(JobSource(None if path is None else Path(path), overrides))
+
+
+def job_of(source: JobSource) -> Job:
+    """The job of a source; see `load_job`."""
+    job, problems = validate(source)
+    if problems or source.unreadable:
+        lines = [f"{source.place(*problem.keys)}: {problem.text}" for problem in problems]
+        raise settings_error([*source.unreadable, *lines])
+    return job
+
+
+def validate(source: JobSource) -> tuple[Job, list[Problem]]:
+    """The job of a source, with defaults instead of invalid values, and all its problems."""
     problems = list(_unknown(source.tables))
     known = {
         section: {key: value for key, value in _table(source.tables, section).items() if key in kind.model_fields}
@@ -41,10 +54,7 @@ def load_job(path: str | Path | None = None, overrides: Sequence[str] = ()) -> J
     job = Job.model_validate(values)
     blamed = {key for problem in problems for key in problem.keys}
     problems += [problem for problem in check(job) if not blamed & set(problem.keys)]
-    if problems or source.unreadable:
-        lines = [f"{source.place(*problem.keys)}: {problem.text}" for problem in problems]
-        raise settings_error([*source.unreadable, *lines])
-    return job
+    return job, problems
 
 
 def load_parallel(values: dict[str, Any], others: Mapping[str, dict[str, Any]] | None = None) -> Parallel:

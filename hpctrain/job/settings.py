@@ -2,10 +2,14 @@
 
 These files are the reference: each key with its type, its default and its meaning. `python -m hpctrain.train --help`
 prints them, job files and `section.key=value` overrides are validated against them, and `job.json` in the run directory
-is a dump of `Job`. This module imports neither MPI nor NumPy nor torch.
+is a dump of `Job` (`record.py`). This module imports neither MPI nor NumPy nor torch.
 """
 
 from __future__ import annotations
+
+from typing import Any
+
+from pydantic import model_validator
 
 from hpctrain.job.sections.checkpoint import Checkpoint
 from hpctrain.job.sections.comm import Comm
@@ -34,6 +38,14 @@ class Job(Section):
     parallel: Parallel = Parallel()
     comm: Comm = Comm()
     checkpoint: Checkpoint = Checkpoint()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _only_sections(cls, content: Any) -> Any:
+        """Accept the content of job.json."""
+        if isinstance(content, dict):
+            return {name: value for name, value in content.items() if name not in ("format", "origin")}
+        return content
 
     @property
     def reconstructs(self) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from importlib import resources
 from pathlib import Path
 from typing import Any, get_args, get_origin
@@ -27,14 +28,26 @@ class JobSource:
         stem: its name without folder and extension.
         tables: section to key to value, including overrides.
         unreadable: errors of overrides that are not settings or cannot be applied.
+        inherited: values by "section.key" that come from the record of a run. Overrides take precedence.
+        given: the settings that the user gave, by "section.key"; not those of the packaged job, nor tables of which
+            overrides only set entries.
     """
 
-    def __init__(self, path: Path | None, overrides: Sequence[str]) -> None:
+    def __init__(
+        self, path: Path | None, overrides: Sequence[str], inherited: Mapping[str, Any] | None = None, record: str = ""
+    ) -> None:
+        """`record` is the file with the `inherited` settings, as shown in messages."""
         self.name, self.stem, self._text = _packaged() if path is None else (str(path), path.stem, _read(path))
         self.tables = _parse(self.name, self._text)
         own_data = dict(self.tables.get("data", {})) if path is None else {}
         self.unreadable: list[str] = []
         self._overrides: dict[str, str] = {}
+        self.inherited, self._record = inherited or {}, record
+        self.given = set(_names(self.tables)) if path else set()
+        for name, value in self.inherited.items():
+            section, _, key = name.partition(".")
+            if isinstance(table := self.tables.setdefault(section, {}), dict):
+                table[key] = deepcopy(value)
         for override in overrides:
             try:
                 self._apply(override)
@@ -43,8 +56,17 @@ class JobSource:
         data = self.tables.get("data")
         if own_data and isinstance(data, dict) and data.get("source") != own_data["source"]:
             # The scaling of the default data set does not apply to other data.
-            self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in self._overrides}
+            kept = {*self._overrides, *self.inherited}
+            self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in kept}
         self._leave_out_replaced()
+        self.given &= set(_names(self.tables))
+
+    def value(self, name: str) -> Any:
+        """The value of "section.key": as it is set, or its default; None for an unknown setting."""
+        section, _, key = name.partition(".")
+        if key in self._table(section):
+            return self._table(section)[key]
+        return default_of(name) if section in sections() and key in sections()[section].model_fields else None
 
     def place(self, *keys: str) -> str:
         """Where the first of these settings "section.key" that is set was set: an override, or a line of the job
@@ -54,6 +76,8 @@ class JobSource:
             if key in self._overrides:
                 override = self._overrides[key]
                 return f'override "{override[:_MOST_SHOWN]}{"..." * (len(override) > _MOST_SHOWN)}"'
+            if key in self.inherited:
+                return self._record
             line = _line_of(self._text, key.split("."))
             if line:
                 return f"{self.name}, line {line}"
@@ -76,23 +100,26 @@ class JobSource:
         table[path[-1]] = _value(text, path)
         self._overrides[".".join(path[:2])] = override
         self._overrides.setdefault(path[0], override)
+        self.given.add(".".join(path))
+
+    def _table(self, section: str) -> dict[str, Any]:
+        found = self.tables.get(section)
+        return found if isinstance(found, dict) else {}
 
     def _leave_out_replaced(self) -> None:
         """Omit settings of the file that an override makes obsolete, for example the channels of a cnn if it selects
         an mlp, and the number of steps if it sets epochs.
         """
-
-        def table(name: str) -> dict[str, Any]:
-            found = self.tables.get(name.partition(".")[0])
-            return found if isinstance(found, dict) else {}
-
-        def value(name: str) -> Any:
-            return table(name).get(name.partition(".")[2], default_of(name))
-
+        changed = {*self._overrides, *self.inherited}
         for name in {**REPLACES, **USED_WITH}:
-            missing = missing_kind(name, value) or ("", ())
-            if name not in self._overrides and not {missing[0], REPLACES.get(name)}.isdisjoint(self._overrides):
-                table(name).pop(name.partition(".")[2], None)
+            missing = missing_kind(name, self.value) or ("", ())
+            if name not in changed and (missing[0] in changed or REPLACES.get(name) in self._overrides):
+                section, _, key = name.partition(".")
+                self._table(section).pop(key, None)
+
+
+def _names(tables: Tables) -> list[str]:
+    return [f"{section}.{key}" for section, table in tables.items() if isinstance(table, dict) for key in table]
 
 
 def _packaged() -> tuple[str, str, str]:

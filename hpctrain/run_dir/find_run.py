@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from pathlib import Path
 
 from hpctrain.errors import InputError
-from hpctrain.run_dir.run_dir import RUNS, RunDir
+from hpctrain.run_dir.run_dir import LATEST, RUNS, RunDir
 from hpctrain.run_dir.run_log import RunLog
 
 
@@ -20,6 +20,10 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
     if not named:
         return _newest(_runs_in(RUNS), is_trained) or _refuse("there are no runs")
     path = Path(named).expanduser()
+    # A copy may leave the link out, or make a directory of it, which later runs do not update.
+    is_lost_link = path.name == LATEST and not (path.is_symlink() and path.exists())
+    if is_lost_link and (newest := _newest(filter(_is_dated, _runs_in(path.parent)), is_trained)):
+        return newest
     for folder in (path, RUNS / named):
         if _is_run(folder):
             return RunDir(folder.resolve())
@@ -40,6 +44,10 @@ def _refuse(problem: str) -> RunDir:
 def _is_run(folder: Path) -> bool:
     run = RunDir(folder)
     return run.job.exists() or run.checkpoints.is_dir()
+
+
+def _is_dated(run: RunDir) -> bool:
+    return run.path.name[0].isdecimal() or run.path.name == LATEST
 
 
 def _runs_in(folder: Path) -> Iterator[RunDir]:

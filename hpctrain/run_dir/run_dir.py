@@ -2,7 +2,7 @@
 
     runs/<job>/latest -> 2026-11-21T10-15-30
     runs/<job>/2026-11-21T10-15-30/
-      job.json          every setting
+      job.json          every setting; see `job/record.py`
       environment.json  versions, nodes, GPUs, git
       preparation.npz   preparation of samples for the model
       run.json          ranks, model, data, number of steps; written when training begins
@@ -36,7 +36,8 @@ from hpctrain.job.settings import Run
 RUNS = Path("runs")
 """The folder of run directories, in the working directory."""
 
-_LATEST = "latest"
+LATEST = "latest"
+"""The link to the newest run of a job."""
 
 
 @dataclass(frozen=True)
@@ -52,8 +53,8 @@ class RunDir:
         It is run.dir if that is set; for run.resume=auto the newest run of this job with a checkpoint; otherwise, or if
         there is none, a new one. Raises EnvironmentProblem if it cannot be created.
         """
-        earlier = cls.newest(run.name) if run.resume == "auto" else None
-        path = Path(run.dir) if run.dir else earlier.path if earlier else None
+        named = cls.named(run)
+        path = named.path if named else None
         try:
             opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now()))
             opened.checkpoints.mkdir(parents=True, exist_ok=True)
@@ -67,9 +68,23 @@ class RunDir:
         return opened
 
     @classmethod
+    def named(cls, run: Run) -> RunDir | None:
+        """The directory that these settings name, which may not exist yet; None: they ask for a new one."""
+        if not run.dir:
+            return cls.newest(run.name) if run.resume == "auto" else None
+        path = Path(run.dir)
+        if run.resume == "auto" and path.name == LATEST and not path.exists():  # a copy may lack the link
+            return cls._newest_in(path.parent) or cls(path)
+        return cls(path)
+
+    @classmethod
     def newest(cls, name: str) -> RunDir | None:
         """The newest run directory of the job `name` with a checkpoint, complete or not; None if there is none."""
-        for path in sorted((RUNS / name).glob("[0-9]*"), key=_age, reverse=True):
+        return cls._newest_in(RUNS / name)
+
+    @classmethod
+    def _newest_in(cls, folder: Path) -> RunDir | None:
+        for path in sorted(folder.glob("[0-9]*"), key=_age, reverse=True):
             if cls(path).has_checkpoint:
                 return cls(path)
         return None
@@ -183,10 +198,12 @@ def _new(folder: Path, now: datetime) -> Path:
 
 
 def _point_latest_to(path: Path) -> None:
-    partial = path.with_name(f".{_LATEST}.{os.getpid()}")
+    partial = path.with_name(f".{LATEST}.{os.getpid()}")
     with contextlib.suppress(OSError):  # not every file system has symbolic links
         partial.symlink_to(path.name)
-        os.replace(partial, path.with_name(_LATEST))
+        os.replace(partial, path.with_name(LATEST))
+    with contextlib.suppress(OSError):
+        partial.unlink()  # it is left if a copy has made a directory of the link
 
 
 def _age(path: Path) -> tuple[str, int]:

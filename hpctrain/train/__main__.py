@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job
     from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
+    from hpctrain.run_dir.continued_job import LoadedJob
     from hpctrain.train.run import Session
 
 
@@ -59,7 +60,8 @@ def _refuse(error: HpctrainError, prints: bool) -> int:
 
 
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
-    job = _load(request, launcher)
+    loaded = _load(request, launcher)
+    job = loaded if isinstance(loaded, HpctrainError) else loaded.job
     try:
         if not isinstance(job, HpctrainError) and _wants_ranks(job, launcher):
             return _start_ranks(job.run.local_ranks, launcher)
@@ -76,7 +78,8 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
     for refused in world.group.comm.gather_objects(job if isinstance(job, HpctrainError) else None):
         if refused is not None:
             return _refuse(refused, world.group.rank == 0)
-    assert not isinstance(job, HpctrainError)
+    assert not isinstance(loaded, HpctrainError)
+    job = loaded.job
     try:
         _agree(job, world)
     except HpctrainError as error:
@@ -85,7 +88,7 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
     from hpctrain.train.run import Session, run_job
 
     keep_freed_memory()
-    session = Session(job, world, staged)
+    session = Session(job, world, staged, loaded.record, loaded.notes)
     try:
         status = run_job(session)
     except BaseException as error:
@@ -117,15 +120,18 @@ def _start_ranks(size: int, launcher: Launcher) -> int:
     return run_local_ranks([sys.executable, *sys.orig_argv[1:]], size)
 
 
-def _load(request: ParsedArguments, launcher: Launcher) -> Job | HpctrainError:
-    from hpctrain.job.load import load_job
+def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
+    from hpctrain.run_dir.continued_job import load_continued
     from hpctrain.train.callbacks.exports import check_installed
 
     try:
-        job = load_job(request.job, request.overrides)
+        by_mpi = launcher.launched and launcher.name != LOCAL
+        loaded = load_continued(
+            request.job, request.overrides, launcher.size if launcher.launched else None, by_mpi=by_mpi
+        )
         if launcher.rank == 0:  # only rank 0 writes metrics
-            check_installed(job.run.metrics_to)
-        return job
+            check_installed(loaded.job.run.metrics_to)
+        return loaded
     except HpctrainError as error:
         return error
 

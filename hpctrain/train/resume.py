@@ -13,9 +13,12 @@ from hpctrain.checkpoint.reader import Checkpoint, read
 from hpctrain.checkpoint.store import newest
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.fingerprint import differences
+from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.formatting import listed
+from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Job
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.run_dir.run_dir import RunDir
@@ -60,12 +63,40 @@ def find_checkpoint(resume: str, run_dir: RunDir, comm: Communicator) -> tuple[C
     return checkpoint, tuple(problems)
 
 
+def job_to_continue(job: Job, record: JobRecord | None, checkpoint: Checkpoint, comm: Communicator) -> Job:
+    """The job, with settings for the rules of the first release if that wrote the checkpoint. All ranks.
+
+    Such a checkpoint does not say how data were prepared, so this is compared with the record. Raises InputError.
+    """
+    if not _is_of_first_release(checkpoint):
+        return job
+
+    def adapted() -> Job:
+        now = job.model_copy(update={"data": as_first_release(job.data)})
+        if record is None:
+            decay = {"weight_decay": 0.0} if job.optimizer.weight_decay == "auto" else {}
+            return now.model_copy(update={"optimizer": job.optimizer.model_copy(update=decay)})
+        before = as_first_release(record.job().data.model_copy(update={"path": job.data.path}))
+        _check_position(*({name: getattr(data, name) for name in _PREPARED_BY} for data in (before, now.data)))
+        return now
+
+    ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
+    found = ranks.collect(lambda: None if comm.rank else adapted())[0]  # only one rank reads the files
+    assert found is not None
+    return found.model_copy(update={"run": job.run})  # device and threads may differ between ranks
+
+
+def _is_of_first_release(checkpoint: Checkpoint) -> bool:
+    return "data" not in checkpoint.state  # the fingerprint
+
+
 def resume(job: Job, trainer: Trainer, checkpoint: Checkpoint) -> tuple[str, ...]:
     """Continue the run of a checkpoint with this trainer; returns notes for the user. All ranks."""
     _check_position(checkpoint.state, position_keys(job, trainer.batch_size, len(trainer.data.train)))
-    if job.data.changed == "refuse":
-        # older checkpoints have no fingerprint
-        _check_data(checkpoint.state.get("data", {}), trainer.data.fingerprint)
+    if job.data.changed == "refuse" and _is_of_first_release(checkpoint):
+        check_class_order(trainer.data.preparation)
+    elif job.data.changed == "refuse":
+        _check_data(checkpoint.state["data"], trainer.data.fingerprint)
     notes = load(checkpoint, trainer.distribution, job.parallel.strategy)
     epoch = checkpoint.state.get("epoch", {})
     trainer.start_at(checkpoint.step, epoch, is_newest=job.run.resume == "auto")

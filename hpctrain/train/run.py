@@ -16,6 +16,7 @@ import numpy as np
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.trace_json import Trace, trace_json
 from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, StoreUnavailableError
+from hpctrain.job.record import JobRecord, record_content
 from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
 from hpctrain.launch.directory_lock import hold
@@ -36,7 +37,7 @@ from hpctrain.train.callbacks.pipeline_grid import draw
 from hpctrain.train.callbacks.progress import progress
 from hpctrain.train.callbacks.rank_log import RankLog, log_file
 from hpctrain.train.outage import earlier_summary, without_progress
-from hpctrain.train.resume import find_checkpoint, resume
+from hpctrain.train.resume import find_checkpoint, job_to_continue, resume
 from hpctrain.train.summary import as_it_ended, make_summary, run_info
 from hpctrain.train.timing.pipeline_bubble import find_bubble
 from hpctrain.train.timing.step_timer import StepTimer
@@ -52,6 +53,8 @@ class Session:
     job: Job
     world: World
     staged: StagedCopies = field(default_factory=StagedCopies)
+    record: JobRecord | None = None  # of the run that is continued
+    notes: tuple[str, ...] = ()  # on the settings
     run_dir: RunDir | None = None
     owns_summary: bool = False  # whether a failure may overwrite summary.json
     callbacks: Sequence[Callback] = ()
@@ -73,7 +76,10 @@ def run_job(session: Session) -> str:
         trace = Trace() if session.job.run.trace else None
         timer = StepTimer(group.traffic, trace)
         checkpoint, notes = find_checkpoint(session.job.run.resume, run_dir, group.comm)
-        notes += notes_on_unused(session.job)
+        notes += (*session.notes, *notes_on_unused(session.job))
+        if checkpoint is not None:
+            session.job = job_to_continue(session.job, session.record, checkpoint, group.comm)
+        asked = session.job
         startup.end("resume")
         trainer = build_trainer(
             session.job, session.world, session.staged, run_dir, stop, timer, session.note, checkpoint
@@ -83,7 +89,7 @@ def run_job(session: Session) -> str:
             notes += resume(session.job, trainer, checkpoint)
         startup.end("resume")
         session.owns_summary = True
-        _describe(session, run_dir, trainer.data.preparation)
+        _describe(session, asked, run_dir, trainer.data.preparation)
         session.callbacks = trainer.callbacks = _callbacks(session, run_dir)
         startup.end("run_dir")
         notes = (*session.staged.notes, *trainer.plan.notes, *trainer.data.report, *notes)
@@ -190,11 +196,11 @@ def _write_arrays(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
     write_whole(path, content.getvalue())
 
 
-def _describe(session: Session, run_dir: RunDir, data: Mapping[str, np.ndarray]) -> None:
+def _describe(session: Session, asked: Job, run_dir: RunDir, data: Mapping[str, np.ndarray]) -> None:
     """Write the settings, the environment and the preparation of the data to the run directory."""
     facts = environment_facts(session.world.group.comm, session.world.launcher)
     if session.world.group.rank == 0:
-        write_json(run_dir.job, session.job.model_dump())
+        write_json(run_dir.job, record_content(session.job, asked))
         write_json(run_dir.environment, facts)
         _write_arrays(run_dir.preparation, data)
 

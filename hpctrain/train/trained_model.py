@@ -16,15 +16,20 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.store import newest
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
+from hpctrain.data.first_release import as_first_release, check_class_order
+from hpctrain.data.open import open_data
 from hpctrain.data.preparation_file import from_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
 from hpctrain.data.sources.names import shown
-from hpctrain.errors import InputError
+from hpctrain.errors import DataError, InputError
+from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Job
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.run_dir.find_run import find_run
+from hpctrain.run_dir.moved_paths import with_present_paths
+from hpctrain.run_dir.run_dir import RunDir
 
 _SAMPLES_AT_ONCE = 256
 
@@ -157,24 +162,20 @@ def load_model(run: str | Path = "") -> TrainedModel:
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
     `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
-    newest of all in `runs/`. Raises InputError if there is none.
+    newest of all in `runs/`. A run without preparation.npz also needs its training data.
+    Raises InputError if there is no such run.
     """
     run_dir = find_run(str(run), is_trained=True)
     checkpoint, problems = newest(run_dir.checkpoints, Solo())
     if checkpoint is None:
         raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
-    if not run_dir.preparation.exists():
-        raise InputError(
-            f"{run_dir.path} was written by an older version, without {run_dir.preparation.name}: continue the "
-            "run with run.resume=auto to create it"
-        )
-    job = Job.model_validate_json(run_dir.job.read_bytes())
-    with np.load(run_dir.preparation) as arrays:
-        prepare, features = from_arrays(arrays), tuple(arrays["features"].tolist())
-        target_shape = tuple(arrays["target_shape"].tolist())
-        has_shape = "sample_shape" in arrays  # missing in older runs
-        sample_shape = tuple(arrays["sample_shape"].tolist()) if has_shape else prepare.transform.shape
-        channels_last = "channels_last" in arrays and bool(arrays["channels_last"])  # missing in older runs
+    record = read_record(run_dir.job)
+    job, arrays = record.job(), _preparation(run_dir, record, checkpoint)
+    prepare, features = from_arrays(arrays), tuple(arrays["features"].tolist())
+    target_shape = tuple(arrays["target_shape"].tolist())
+    has_shape = "sample_shape" in arrays  # missing in older runs
+    sample_shape = tuple(arrays["sample_shape"].tolist()) if has_shape else prepare.transform.shape
+    channels_last = "channels_last" in arrays and bool(arrays["channels_last"])  # missing in older runs
     shape, outputs = prepare.transform.shape, prepare.targets.outputs
     sizes = {
         "input_shape": (prod(shape) + outputs,) if job.draws else shape,
@@ -189,6 +190,37 @@ def load_model(run: str | Path = "") -> TrainedModel:
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = sample_shape, target_shape, channels_last
     return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, draw)
+
+
+def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
+    """The content of preparation.npz. For a run of the first release, which wrote none, it is found from the data."""
+    if run_dir.preparation.exists():
+        with np.load(run_dir.preparation) as arrays:
+            return dict(arrays)
+    job = with_present_paths(record).job()
+    try:
+        settings = as_first_release(job.data) if record.is_of_first_release else job.data
+        data = open_data(
+            settings,
+            dtype=job.training.dtype,
+            rank=0,
+            size=1,
+            gather=lambda value: [value],
+            loss=job.loss,
+            for_images=job.sees_images,
+        )
+        if len(data.train) != checkpoint.state.get("samples"):
+            raise DataError(
+                f"there are {len(data.train):,} training samples, and were {checkpoint.state.get('samples')}"
+            )
+        if record.is_of_first_release:
+            check_class_order(data.preparation)
+    except DataError as error:
+        raise DataError(
+            f"{run_dir.path} has no {run_dir.preparation.name}, so its model needs the data that it was trained on, "
+            f"at their path or beside the run directory: {error}"
+        ) from error
+    return data.preparation
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:

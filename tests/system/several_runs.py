@@ -20,7 +20,7 @@ from hpctrain.launch.world import join
 
 def main() -> None:
     world = join()
-    from hpctrain.job.load import load_job
+    from hpctrain.run_dir.continued_job import load_continued
     from hpctrain.train.run import Session, run_job
 
     rank, size = world.group.rank, world.group.size
@@ -42,7 +42,9 @@ def main() -> None:
         for settings in runs:
             if rank == 0:
                 print(" ".join(settings), file=sys.stderr, flush=True)
-            run_job(Session(load_job(None, [*settings, "run.curves=false"]), its))
+            loaded = load_continued(None, [*settings, "run.curves=false"], num_ranks, by_mpi=True)
+            its.comm.barrier()  # all have read the record before it is written again
+            run_job(Session(loaded.job, its, record=loaded.record, notes=loaded.notes))
             its.comm.barrier()  # before anybody continues it
         if rank == 0:
             (folder / f"{number}.done").touch()

@@ -20,6 +20,7 @@ from hpctrain.costs.strategy_of import strategy_of
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.costs.traffic import Allocation, Machine
 from hpctrain.errors import DataError, SettingsError
+from hpctrain.job.record import read_record
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.parallel.weight_sync.sync_schedule import SyncSchedule
@@ -45,7 +46,7 @@ class FinishedRun:
     @cached_property
     def job(self) -> Job:
         """The settings of the run."""
-        return Job.model_validate(_read(self.run_dir.job))
+        return read_record(self.run_dir.job).job()
 
     @cached_property
     def environment(self) -> Mapping[str, Any]:

@@ -1,0 +1,96 @@
+"""The settings that a continued run takes from its record: all that the user did not give."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from math import prod
+from pathlib import Path
+from typing import Any
+
+from hpctrain.job.load import validate
+from hpctrain.job.record import JobRecord
+from hpctrain.job.sections.parallel import AXES
+from hpctrain.job.source import JobSource
+from hpctrain.job.unused import REPLACES, default_of, missing_kind
+
+OF_ONE_START = frozenset({"run.dir", "run.resume", "data.changed", "parallel.error_feedback"})
+"""Settings that say how to start or continue this time. They are never inherited."""
+
+_DEGREES = tuple(f"parallel.{axis}" for axis in AXES)
+_OF_MESH = (
+    *_DEGREES,
+    *(f"parallel.{key}" for key in ("order", "cut", "chunks", "schedule", "micro_batches")),
+    *("parallel.sequence_parallel", "parallel.tensor_communication"),
+)
+
+
+def inherit(
+    path: Path | None,
+    overrides: Sequence[str],
+    record: JobRecord,
+    *,
+    num_ranks: int | None = None,
+    without: Collection[str] = (),
+) -> JobSource:
+    """A job file and overrides, completed by the settings of a record, except those in `without`.
+
+    The job that comes with the package counts as defaults. Recorded settings of section `parallel` yield to given ones
+    with which they cannot be combined, and a recorded mesh to `num_ranks` that do not fit it.
+    """
+    plain = JobSource(path, overrides)
+    recorded = _recorded(plain, record)
+    merged = {**recorded, **{name: plain.value(name) for name in plain.given}}
+    left_out = {*OF_ONE_START, *without, *plain.given}
+    left_out |= {name for name, other in REPLACES.items() if merged.get(other) != recorded.get(other)}
+    if any(merged.get(name) != recorded.get(name) for name in _DEGREES):
+        left_out |= {"parallel.data", "parallel.cut"}
+    degrees = [plain.value(name) if name in left_out else recorded.get(name, default_of(name)) for name in _DEGREES]
+    if num_ranks and not _fits(degrees, num_ranks):
+        left_out |= {*_OF_MESH}
+    while True:
+        kept = {name: value for name, value in recorded.items() if name not in left_out}
+        source = _with(path, overrides, kept, record, plain)
+        conflicts = {
+            name
+            for problem in validate(source)[1]
+            if not left_out.isdisjoint(problem.keys)
+            for name in problem.keys
+            if name in source.inherited and name.startswith("parallel.") and name != "parallel.strategy"
+        }
+        if not conflicts:
+            return source
+        left_out |= conflicts
+
+
+def _recorded(plain: JobSource, record: JobRecord) -> dict[str, Any]:
+    """The settings of a record, without those that `parallel.strategy=auto` has chosen or is to choose."""
+    if not record.before_choice and plain.value("parallel.strategy") != "auto":
+        return {**record.settings}
+    others = {name: value for name, value in record.settings.items() if not name.startswith("parallel.")}
+    return {**others, **record.before_choice}
+
+
+def _with(
+    path: Path | None, overrides: Sequence[str], kept: Mapping[str, Any], record: JobRecord, plain: JobSource
+) -> JobSource:
+    """The source with those of `kept` that have an effect, and that it would not have anyway."""
+    useful = {
+        name: value
+        for name, value in kept.items()
+        if not missing_kind(name, lambda other: kept.get(other, plain.value(other)))
+    }
+    inherited = {name: value for name, value in useful.items() if name in record.before_choice}
+    while True:  # an inherited kind of data or model removes other settings of the packaged job
+        source = JobSource(path, overrides, inherited, str(record.path))
+        more = {name: value for name, value in useful.items() if name not in inherited and source.value(name) != value}
+        if not more:
+            return source
+        inherited |= more
+
+
+def _fits(degrees: Sequence[Any], num_ranks: int) -> bool:
+    """Whether a mesh with these degrees can have this number of ranks; 0: an axis takes the remaining ones."""
+    if not all(isinstance(degree, int) for degree in degrees):
+        return True  # refused later
+    fixed: int = prod(filter(None, degrees))
+    return num_ranks % fixed == 0 if 0 in degrees else num_ranks == fixed

@@ -1,0 +1,114 @@
+"""The record of a run's settings, job.json: how it is written, and how that of any release is read.
+
+format    version of this layout; releases up to ef529ebf wrote none
+origin    working_directory  that relative paths start from
+          parallel           with parallel.strategy=auto, the settings of that section before the choice
+run, data, ...               every setting, by section
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import DataError, SettingsError
+from hpctrain.job.describe import sections
+from hpctrain.job.settings import Job
+
+FORMAT = 1
+
+
+@dataclass(frozen=True)
+class JobRecord:
+    """The content of a job.json.
+
+    Attributes:
+        path: the file.
+        settings: values by "section.key", not validated, with the meaning that they have today.
+        before_choice: with parallel.strategy=auto, the settings of section `parallel` that the user gave; else empty.
+        working_directory: of the run; empty if it is not recorded.
+        is_of_first_release: whether 3835b1a wrote it, which read data by other rules: see `data/first_release.py`.
+    """
+
+    path: Path
+    settings: Mapping[str, Any]
+    before_choice: Mapping[str, Any] = field(default_factory=dict)
+    working_directory: str = ""
+    is_of_first_release: bool = False
+
+    def job(self) -> Job:
+        """The settings as a job, without a check that its files exist. Raises DataError."""
+        tables: dict[str, dict[str, Any]] = {}
+        for name, value in self.settings.items():
+            section, _, key = name.partition(".")
+            tables.setdefault(section, {})[key] = value
+        try:
+            return Job.model_validate(tables)
+        except ValueError as error:
+            raise DataError(f"{self.path} is damaged: {' '.join(str(error).split()[:20])}") from None
+
+
+def record_content(job: Job, asked: Job) -> dict[str, Any]:
+    """The content of job.json for a run; `asked` is the job before any automatic choice."""
+    origin: dict[str, Any] = {"working_directory": str(Path.cwd())}
+    if asked.parallel.strategy == "auto":
+        origin["parallel"] = asked.parallel.model_dump(exclude_unset=True)
+    return {"format": FORMAT, "origin": origin, **job.model_dump()}
+
+
+def read_record(path: Path) -> JobRecord:
+    """Raises DataError if the file cannot be read or is damaged, and SettingsError if it has a newer format."""
+    try:
+        content = json.loads(path.read_bytes())
+    except OSError as error:
+        raise DataError(f"{path} cannot be read: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise DataError(f"{path} cannot be read: it is not JSON ({error})") from None
+    if not isinstance(content, dict):
+        raise DataError(f"{path} is damaged: it contains no sections with settings")
+    version = content.pop("format", None)
+    if version not in (None, FORMAT):
+        raise SettingsError(
+            f"{path} has format {version!r}, but this version of hpctrain reads format {FORMAT}: install a newer one"
+        )
+    origin = content.pop("origin", {})
+    if not all(isinstance(table, dict) for table in (origin, *content.values())) or not isinstance(
+        asked := origin.get("parallel", {}), dict
+    ):
+        raise DataError(f"{path} is damaged: it must contain the sections {', '.join(sections())}")
+    settings = {f"{section}.{key}": value for section, table in content.items() for key, value in table.items()}
+    is_first = version is None and "data.source" in settings and "data.header" not in settings
+    return JobRecord(
+        path,
+        {**_when_lacking(settings), **settings, **(_of_first_release(settings) if is_first else {})},
+        {f"parallel.{key}": value for key, value in asked.items()},
+        str(origin.get("working_directory", "")),
+        is_first,
+    )
+
+
+def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """For records that lack a setting, the value that gives their behaviour, if the default does not.
+
+    A new setting needs a line here unless its default leaves the results of earlier jobs unchanged.
+    """
+    loss = settings.get("training.loss")
+    is_autoencoder = settings.get("model.kind") == "autoencoder" and not settings.get("model.factory")
+    values: dict[str, Any] = {}
+    if loss == "reconstruction" or (is_autoencoder and loss == "auto"):
+        values["data.labelled"] = True
+    if settings.get("data.source") == "hdf5":
+        values["data.netcdf"] = "packing" if "data.header" in settings else "none"
+    return values
+
+
+def _of_first_release(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Today's values for recorded ones that meant something else in 3835b1a."""
+    names = ("strategy", "gradient_sync", "shard")
+    compresses = settings.get("parallel.compression", "none") != "none"
+    if compresses and [settings.get(f"parallel.{key}") for key in names] == ["all_reduce", "auto", "none"]:
+        return {"parallel.gradient_sync": "replicated"}  # each rank compressed its own gradients, not each node
+    return {}

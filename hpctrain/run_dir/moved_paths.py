@@ -1,0 +1,52 @@
+"""Finds the files that a run or a study names, after its folder was moved or copied, or from another directory."""
+
+from __future__ import annotations
+
+import os.path
+from dataclasses import replace
+from pathlib import Path
+
+from hpctrain.job.record import JobRecord
+from hpctrain.run_dir.run_dir import RUNS
+from hpctrain.url import is_url
+
+PATH_SETTINGS = ("data.path", "data.test_path", "comm.tuning_file", "parallel.mixing_matrix")
+_LEVELS = 4  # a project's folder is three above runs/<job>/<stamp>, and four above an element of a job array
+
+
+def with_present_paths(record: JobRecord) -> JobRecord:
+    """The record, with the paths at which its files are now; unchanged for a file that is not found."""
+    run_dir = record.path.parent.resolve()
+    roots = [*_moved_root(record, run_dir), Path.cwd(), *map(Path, filter(None, [record.working_directory]))]
+    found = {
+        name: present_path(path, run_dir, roots)
+        for name in PATH_SETTINGS
+        if isinstance(path := record.settings.get(name), str)
+    }
+    return replace(record, settings={**record.settings, **found})
+
+
+def present_path(path: str, folder: Path, roots: list[Path]) -> str:
+    """Where `path` is now: below the first of `roots` that has it, or else with `folder`, in or above it.
+
+    In the second case the longest end of the path counts: /old/project/data/a.csv may be <above>/data/a.csv.
+    """
+    if not path or is_url(path):
+        return path
+    parts = [part for part in Path(path).parts if part not in ("/", "..")]
+    places = [folder.resolve(), *folder.resolve().parents[:_LEVELS]]
+    beside = (place.joinpath(*parts[start:]) for start in range(len(parts)) for place in places)
+    for candidate in (*(root / path for root in roots), *beside):
+        if os.path.exists(candidate):
+            is_same = os.path.exists(path) and os.path.samefile(path, candidate)
+            return path if is_same else str(candidate)
+    return path
+
+
+def _moved_root(record: JobRecord, run_dir: Path) -> list[Path]:
+    """The working directory of the run, if it has moved with the run directory."""
+    recorded = Path(str(record.settings.get("run.dir", "")))
+    if recorded.is_absolute() and record.working_directory and recorded.is_relative_to(record.working_directory):
+        recorded = recorded.relative_to(record.working_directory)
+    parts = recorded.parts or (RUNS.name, str(record.settings.get("run.name")), run_dir.name)
+    return [run_dir.parents[len(parts) - 1]] if run_dir.parts[1:][-len(parts) :] == parts else []
