@@ -13,6 +13,7 @@ import numpy as np
 from hpctrain.collectives.tuning.table import TuningTable
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.formatting import binary_size
+from hpctrain.plotting import drawable, plain_matplotlib
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -42,11 +43,12 @@ def draw(path: Path, tables: Sequence[TuningTable]) -> None:
     from matplotlib.figure import Figure  # without pyplot, which needs a display
 
     width, height = _PANEL
-    figure = Figure(figsize=(width, height * len(tables)), layout="constrained", facecolor="white")
-    for axes, table in zip(figure.subplots(len(tables), squeeze=False)[:, 0], tables, strict=True):
-        _panel(axes, table)
     try:
-        figure.savefig(path, dpi=150)
+        with plain_matplotlib():
+            figure = Figure(figsize=(width, height * len(tables)), layout="constrained", facecolor="white")
+            for axes, table in zip(figure.subplots(len(tables), squeeze=False)[:, 0], tables, strict=True):
+                _panel(axes, table)
+            figure.savefig(path, dpi=150)
     except OSError as error:
         raise EnvironmentProblem(f"the plot {path} cannot be written (in {Path.cwd()}): {error.strerror}") from error
 
@@ -79,7 +81,7 @@ def _panel(axes: Axes, table: TuningTable) -> None:
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
     axes.set_ylabel("time of one all-reduce")
-    axes.set_title(f"{table.shape}\n{table.measured}", loc="left", fontsize=10)
+    axes.set_title(f"{drawable(str(table.shape))}\n{drawable(table.measured)}", loc="left", fontsize=10)
     axes.legend(loc="center left", bbox_to_anchor=(1.01, 0.5), frameon=False, fontsize=9)
 
 

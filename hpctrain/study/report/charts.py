@@ -18,6 +18,7 @@ from hpctrain.study.report.style import (
     PAPER,
     QUIET,
     SHADE,
+    label,
     legend,
     line,
     panels,
@@ -73,7 +74,7 @@ def measured(title: str, curves: Sequence[ScalingCurve], crowded_from: int = 0) 
             [size * apart for size in curve.ranks],
             curve.values,
             (below, above),
-            label=curve.name,
+            label=label(curve.name),
             capsize=3,
             markeredgecolor=PAPER,
             markeredgewidth=0.8,
@@ -89,7 +90,7 @@ def forecast(title: str, curves: Sequence[ScalingCurve], ends: Sequence[int]) ->
     for number, (curve, end) in enumerate(zip(curves, ends, strict=True)):
         look = line(number) | {"markersize": 3.5}
         axes.fill_between(curve.ranks, curve.low, curve.high, color=look["color"], alpha=0.16, linewidth=0)
-        axes.plot(curve.ranks, curve.values, label=curve.name, **look)
+        axes.plot(curve.ranks, curve.values, label=label(curve.name), **look)
         if end:
             at = curve.values[list(curve.ranks).index(end)]
             axes.plot(end, at, "o", markersize=11, markerfacecolor="none", markeredgecolor=look["color"], zorder=4)
@@ -153,7 +154,7 @@ def shares(title: str, groups: Mapping[str, Sequence[Bar]]) -> Figure:
         axes.set_yticks([0, 25, 50, 75, 100], ["0", "25", "50", "75", "100%"])
         axes.set_xticks(range(len(names)), names)
         if name:
-            axes.set_title(name, loc="left", fontsize=9.5, color=QUIET)
+            axes.set_title(label(name), loc="left", fontsize=9.5, color=QUIET)
     all_axes[-1].set_xlabel("ranks", color=QUIET, fontsize=9)
     legend(figure, all_axes[0])
     return figure
@@ -172,7 +173,7 @@ def beside(title: str, bars: Sequence[Bar]) -> Figure:
         left = [start + width for start, width in zip(left, widths, strict=True)]
     for row, bar in enumerate(bars):
         axes.text(bar.seconds + 0.015 * longest, row, formatting.seconds(bar.seconds), va="center", fontsize=9)
-    axes.set_yticks(range(len(bars)), [bar.name for bar in bars])
+    axes.set_yticks(range(len(bars)), [label(bar.name, 24) for bar in bars])
     axes.tick_params(axis="y", length=0)
     axes.invert_yaxis()
     axes.set_xlim(0, 1.2 * longest)

@@ -5,8 +5,9 @@ Every colour has a name. On the page a figure takes its colours by name, so it i
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Mapping, Sequence
-from math import log2
+from math import ceil, log2
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ HATCHES = {
 _LINES = ("blue", "red", "green", "purple", "brown", "sky")
 _MARKERS = ("o", "s", "^", "D", "v", "P", "X")
 _DASHES = ("-", "--", "-.", ":")
+_MOST_LINES = 3
+_ROW = 0.19  # inches
 WIDTH, HEIGHT = 5.0, 3.5  # inches; at 72 points each about the width of a phone
 
 
@@ -102,6 +105,17 @@ def panels(title: str, number: int = 1, height: float = HEIGHT) -> tuple[Figure,
     return figure, axes
 
 
+def label(name: str, width: int = 56) -> str:
+    """A name in at most three lines of `width` letters; of a longer one the middle is left out."""
+    if len(name) > _MOST_LINES * width:
+        name = f"{name[: width - 1]}…{name[-(_MOST_LINES - 1) * width :]}"
+    lines = textwrap.wrap(name, width)
+    if len(lines) > _MOST_LINES:
+        lines = [name[start : start + width] for start in range(0, len(name), width)]
+    text = "\n".join(lines)
+    return f" {text}" if text.startswith("_") else text  # matplotlib omits "_name" from a legend
+
+
 def rank_axis(axes: Axes, sizes: Sequence[int]) -> None:
     """Ranks on a log2 axis, with the real world sizes as ticks; where they would overlap, some without a label."""
     axes.set_xscale("log", base=2)
@@ -132,3 +146,5 @@ def legend(figure: Figure, axes: Axes) -> None:
         figure.legend(
             handles, names, loc="outside lower left", ncols=columns, fontsize=9, frameon=False, labelcolor=INK
         )
+        rows = ceil(len(names) / columns) + sum(name.count("\n") for name in names)
+        figure.set_figheight(figure.get_figheight() + _ROW * max(rows - 4, 0))  # the panels keep their room

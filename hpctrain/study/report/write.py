@@ -10,13 +10,16 @@ from __future__ import annotations
 import html
 import io
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpctrain import formatting
 from hpctrain.errors import EnvironmentProblem, HpctrainError
-from hpctrain.study.report import answer, proposal, tables
+from hpctrain.plotting import drawable, glyphs_of_the_viewer, plain_matplotlib
+from hpctrain.printable import one_line, printable
+from hpctrain.study.report import answer, markdown, proposal, tables
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.definitions import DEFINITIONS
 from hpctrain.study.report.figures import Drawing, drawings
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
 _DOTS_PER_INCH = 200  # resolution of a PNG, which is 1000 pixels wide
 _NAMES = {colour.light: name for name, colour in COLOURS.items()}
 _ID = re.compile(r'(\bid="|\bhref="#|url\(#)')
-_PAGES = {"report.html": "report.html.j2", "report.md": "report.md.j2"}
 
 
 @dataclass(frozen=True)
@@ -52,13 +54,11 @@ def write_report(study: Study, out: Path) -> None:
     written.
     """
     check_libraries()
-    from matplotlib import rc_context
-
     found = Findings.of(study)
     try:
         (out / "figures").mkdir(parents=True, exist_ok=True)
-        with rc_context(RC):  # type: ignore[arg-type]
-            drawn = [_write_figure(drawing, out / "figures") for drawing in drawings(found)]
+        with plain_matplotlib(RC):
+            drawn = _write_figures(found, out / "figures")
         for name, text in _pages(found, drawn).items():
             write_whole(out / name, text.encode())
     except OSError as error:
@@ -76,18 +76,32 @@ def check_libraries() -> None:
         ) from error
 
 
-def _write_figure(drawing: Drawing, folder: Path) -> Drawn:
-    svg = _saved(drawing.figure, "svg", metadata={"Date": None, "Creator": None})
+def _write_figures(found: Findings, folder: Path) -> list[Drawn]:
+    """An SVG has the names of variants in any script; a PNG only has the letters of the installed fonts."""
+    in_svg = replace(found, names={variant: one_line(name) for variant, name in found.names.items()})
+    in_png = replace(found, names={variant: drawable(name) for variant, name in found.names.items()})
+    are_alike = in_svg.names == in_png.names
+    drawn = []
+    for drawing in drawings(in_svg):
+        drawn.append(_write_svg(drawing, folder))
+        if are_alike:
+            drawing.figure.set_layout_engine(None)  # it stays as it is, and is not computed again
+            _write_png(drawing, folder)
+    for drawing in () if are_alike else drawings(in_png):
+        _write_png(drawing, folder)
+    return drawn
+
+
+def _write_svg(drawing: Drawing, folder: Path) -> Drawn:
+    with glyphs_of_the_viewer():
+        svg = _saved(drawing.figure, "svg", metadata={"Date": None, "Creator": None})
     write_whole(folder / f"{drawing.name}.svg", svg)
-    drawing.figure.set_layout_engine(None)  # it stays as it is, and is not computed again
+    description = one_line(f"{drawing.figure.get_suptitle()}. {drawing.caption}")
+    return Drawn(drawing.section, drawing.name, drawing.caption, _inline(svg.decode(), drawing.name, description))
+
+
+def _write_png(drawing: Drawing, folder: Path) -> None:
     write_whole(folder / f"{drawing.name}.png", _saved(drawing.figure, "png", dpi=_DOTS_PER_INCH))
-    title = drawing.figure.get_suptitle()
-    return Drawn(
-        drawing.section,
-        drawing.name,
-        drawing.caption,
-        _inline(svg.decode(), drawing.name, f"{title}. {drawing.caption}"),
-    )
 
 
 def _inline(svg: str, name: str, description: str) -> str:
@@ -100,10 +114,13 @@ def _inline(svg: str, name: str, description: str) -> str:
     """
     element = svg[svg.index("<svg") :]
     element = re.sub(r"<metadata>.*?</metadata>\s*", "", element, flags=re.DOTALL)
-    element = _ID.sub(rf"\g<1>{name}-", element)
-    element = re.sub(r"#[0-9a-f]{6}\b", lambda found: _by_name(found[0]), element)
+    element = re.sub(r"<[^>]*>", lambda tag: _on_page(tag[0], name), element)  # between the tags are names of users
     element = re.sub(r'\s(?:width|height)="[\d.]+pt"', "", element, count=2)  # the page sets its width
     return element.replace("<svg", f'<svg role="img" aria-label="{html.escape(description)}"', 1)
+
+
+def _on_page(tag: str, name: str) -> str:
+    return re.sub(r"#[0-9a-f]{6}\b", lambda found: _by_name(found[0]), _ID.sub(rf"\g<1>{name}-", tag))
 
 
 def _by_name(colour: str) -> str:
@@ -118,18 +135,27 @@ def _saved(figure: Figure, kind: str, **options: Any) -> bytes:
 
 def _pages(found: Findings, drawn: list[Drawn]) -> dict[str, str]:
     """The text of each page, by the name of its file."""
-    from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescape
+    from jinja2 import Environment, PackageLoader, StrictUndefined
+    from markupsafe import Markup, escape
 
-    pages = Environment(
-        loader=PackageLoader("hpctrain.study.report"),
-        autoescape=select_autoescape(["html.j2"]),
-        undefined=StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-    )
-    pages.filters["cell"] = lambda text: text.replace("|", "\\|").replace("\n", " ")
+    def page(name: str, as_text: Callable[[str], str]) -> str:
+        """Every value that a template writes goes through `as_text`, unless it is markup already."""
+        templates = Environment(
+            loader=PackageLoader("hpctrain.study.report"),
+            autoescape=True,  # so that macros return Markup
+            finalize=lambda value: value if isinstance(value, Markup) else Markup(as_text(str(value))),
+            undefined=StrictUndefined,
+            trim_blocks=True,
+            lstrip_blocks=True,
+        )
+        templates.filters["shell"] = lambda code: Markup(markdown.fenced(printable(code), "sh"))
+        return templates.get_template(f"{name}.j2").render(content)
+
     content = _content(found, drawn)
-    return {name: pages.get_template(template).render(content) for name, template in _PAGES.items()}
+    return {
+        "report.html": page("report.html", lambda text: escape(printable(text))),
+        "report.md": page("report.md", markdown.inline),
+    }
 
 
 def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:

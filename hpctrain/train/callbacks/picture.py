@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.plotting import drawable, plain_matplotlib
 from hpctrain.whole_file import whole_file
 
 if TYPE_CHECKING:
@@ -13,6 +15,7 @@ if TYPE_CHECKING:
 
 QUIET = "#6B6B6B"
 """The colour of secondary parts: axes and their labels."""
+_LETTER = 0.095  # inches, in the title
 
 
 def new_figure(width: float, height: float, title: str) -> Figure:
@@ -22,7 +25,8 @@ def new_figure(width: float, height: float, title: str) -> Figure:
 
     figure = Figure(figsize=(width, height), layout="constrained", facecolor="white")
     FigureCanvasAgg(figure)  # needs no display, and does not change the global state of pyplot
-    figure.suptitle(title, x=0.01, ha="left", fontsize=12, color="#333333")
+    lines = textwrap.fill(drawable(title), round(width / _LETTER))  # matplotlib's own wrapping takes $ for a formula
+    figure.suptitle(lines, x=0.01, ha="left", fontsize=12, color="#333333")
     return figure
 
 
@@ -32,9 +36,10 @@ def write_picture(image: Path, draw: Callable[[], Figure | None], note: Callable
     If matplotlib is missing or the picture cannot be written, `note` is called and nothing fails.
     """
     try:
-        if (figure := draw()) is not None:
-            with whole_file(image) as file:
-                figure.savefig(file, format="png", dpi=150)
+        with plain_matplotlib():
+            if (figure := draw()) is not None:
+                with whole_file(image) as file:
+                    figure.savefig(file, format="png", dpi=150)
     except ImportError:
         note(f'{image.name} was not drawn, because matplotlib is missing (pip install "hpctrain[report]")')
     except Exception as error:  # no error of matplotlib may end a run

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import html
 import re
 import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 from html.parser import HTMLParser
+from itertools import islice
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
+from markdown_it import MarkdownIt
 from studies import a_report, failed, forecasts, noisy
 
 from hpctrain.costs.strategy import Strategy
 from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.study.forecast import Scaling
-from hpctrain.study.report.style import labelled
+from hpctrain.study.report import write
+from hpctrain.study.report.figures import drawings
+from hpctrain.study.report.style import label, labelled
 from hpctrain.study.report.write import _inline, write_report
 from hpctrain.study.results import Study
 
@@ -139,7 +145,32 @@ def test_both_pages_say_the_same(written: Callable) -> None:
 def test_texts_of_runs_are_text(written: Callable) -> None:
     out = written(with_failures)
     assert "&lt;b&gt;rank 1 &amp; all&lt;/b&gt; | died" in (out / "report.html").read_text(encoding="utf-8")
-    assert r"<b>rank 1 & all</b> \| died" in (out / "report.md").read_text(encoding="utf-8")
+    assert r"&lt;b>rank 1 & all&lt;/b> \| died" in (out / "report.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_names_of_users_are_text_on_both_pages_and_in_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write, "drawings", lambda found: islice(drawings(found), 1))  # each takes a while
+    odd = "$_$<i>[l](x)`|*#0072b2*温\x1b\udcff"
+    variants = {f"model.options._a={odd}": 1.0, "model.options._a=Größe": 2.0}
+    runs = noisy([Scaling.STRONG], repeats=1, sizes=(1, 2), variants=variants)
+    texts = {"name": odd, "description": (odd,), "notes": (odd,), "environment": {odd: odd}}
+    write_report(a_report([*runs, failed(runs[0], odd)], command=f"a\n```\n{odd}", **texts), tmp_path)
+    shown = html.escape("$_$<i>[l](x)`|*#0072b2*温\\x1b\\xff")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    rendered = MarkdownIt("commonmark").enable("table").render((tmp_path / "report.md").read_text(encoding="utf-8"))
+    for text in (page, rendered):
+        assert text.count(shown) == text.count("[l](x)") > 10
+        assert not re.search(r'<i>|<em>|href="x"', text)
+    figure = ElementTree.parse(tmp_path / "figures/speedup-strong.svg")
+    assert {f"_a={html.unescape(shown)}", "_a=Größe"} <= {text.strip() for text in figure.getroot().itertext()}
+    assert f"_a={shown}</text>" in page
+    assert (tmp_path / "figures/speedup-strong.png").exists()
+
+
+def test_a_long_name_is_wrapped_and_keeps_its_ends() -> None:
+    assert label("gossip, topology=ring", 16) == "gossip,\ntopology=ring"
+    assert label(f"path={'/folder' * 50}/a.csv", 12) == "path=/folde…\nlder/folder/\nfolder/a.csv"
 
 
 def test_the_same_study_gives_the_same_files(written: Callable, tmp_path: Path) -> None:
