@@ -108,12 +108,12 @@ SPEAKS = 'mkdir -p "$run_dir/logs"; echo >>"$run_dir/logs/rank-0000.log"'
     ("mpirun", "code", "starts"),
     [
         ("[ -e tried ] && says completed; touch tried; exit 9", 0, 2),  # what was left behind does not meet the second
-        ("exit 9", 9, 2),
+        ("exit 9", 9, 3),
         ("exit 2", 2, 1),
         (f"{SPEAKS}; exit 9", 9, 1),  # the ranks had found each other
     ],
 )
-def test_ranks_that_do_not_find_each_other_are_started_once_more(
+def test_ranks_that_do_not_find_each_other_are_started_again(
     cluster: Cluster, mpirun: str, code: int, starts: int
 ) -> None:
     assert cluster.run(mpirun) == code

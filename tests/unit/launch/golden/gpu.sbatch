@@ -91,12 +91,14 @@ a_node_is_lost() {
 }
 
 # Files of MPI or Slurm from an earlier start of the job, with the same step number, may keep the ranks from connecting.
-# The next step of this job has another number.
-if [ $code -ne 2 ] && [ -z "$asked" ] && ! is_preempted &&
-    [ "$(version "$run_dir/summary.json" "$run_dir/logs/rank-0000.log")" = "$files_before" ]; then
-    echo "train.sbatch: the ranks ended with $code before they were connected: trying once more" >&2
-    train
-fi
+# The next step of this job has another number. And on busy nodes Open MPI 5 may crash in MPI_Init, by chance.
+for attempt in 2 3; do
+    if [ $code -ne 2 ] && [ -z "$asked" ] && [ "$(version "$run_dir/summary.json" "$run_dir/logs/rank-0000.log")" = "$files_before" ] &&
+        ! is_preempted; then
+        echo "train.sbatch: the ranks ended with $code before they were connected: trying once more ($attempt of 3)" >&2
+        train
+    fi
+done
 
 status=
 if [ "$(version "$run_dir/summary.json")" != "$before" ]; then
