@@ -41,15 +41,15 @@ class Store:
         )
         self.server, self.run, self._launch = server, run, launch
 
-    def fails(self, image: str, epoch: int, fault: object, *, once: bool = False) -> Event:
-        """From this epoch of the next start on. Returns an event that is set by the first fault."""
+    def fails(self, image: str, num_reads: int, fault: object, *, once: bool = False) -> Event:
+        """After so many reads of an image in the next start. Returns an event that is set by the first fault."""
         reads, has_failed, before = Counter[str](), Event(), self._begun()
 
         def answer(request: Any) -> object:
             if image not in request.path or "datanode" not in request.path or self._begun() == before:
                 return None
             reads[image] += 1
-            if reads[image] <= epoch or (once and has_failed.is_set()):
+            if reads[image] <= num_reads or (once and has_failed.is_set()):
                 return None
             has_failed.set()
             return fault
@@ -67,7 +67,9 @@ class Store:
     def train(self, *settings: str, code: int = 0, ranks: int = 2) -> dict[str, Any]:
         """The summary of a start, in which all ranks must end with `code`."""
         is_abort = code == 2
-        self.done = done = self._launch(*SAYS_ITS_CODE * (not is_abort), *self.command, *settings, ranks=ranks)
+        self.done = done = self._launch(
+            *SAYS_ITS_CODE * (not is_abort), *self.command, *settings, ranks=ranks, timeout=180
+        )
         assert done.returncode == 2 if is_abort else done.stdout.count(f"a rank ends with {code}\n") == ranks
         assert "Traceback" not in done.stderr
         written = [file.read_bytes() for file in self.run.rglob("*") if file.is_file()]
@@ -124,7 +126,7 @@ def test_a_run_that_outages_interrupt_ends_as_an_undisturbed_one(
     store.fails("train/dog/5.png", 1, DOWN)
     summary = store.train(*settings.split(), code=75)
     assert summary["status"] == "preempted"
-    assert STEPS_PER_EPOCH <= summary["steps"] < 2 * STEPS_PER_EPOCH
+    assert 0 < summary["steps"] < 2 * STEPS_PER_EPOCH  # in the first epoch if both ranks read the image
     assert "train/dog/5.png is not available: HTTP 503" in summary["error"]
     assert (store.run / "checkpoints" / f"step-{summary['steps']:08d}").is_dir()
     store.fails("test/dog/2.png", 0, DOWN)  # in an evaluation

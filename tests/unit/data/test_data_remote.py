@@ -352,3 +352,45 @@ def test_a_job_does_not_wait_for_hours_if_a_server_asks_for_it(files: Path, wher
         server.fault = in_turn((503, {"Retry-After": "7200"}, b""))
         with pytest.raises(StoreUnavailableError, match=r"1 request in .* asks to wait for 7,200 s"):
             open_source("csv", SourceOptions(f"{url}/t.csv"))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_waits")
+def test_errors_of_s3_are_told_apart(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For single objects, S3 is HTTP. Its client retries too, so faults last longer than that."""
+    s3fs = pytest.importorskip("s3fs")
+
+    def error(status: int, code: str, **headers: str) -> Callable[[Any], object]:
+        content = f"<Error><Code>{code}</Code><Message>no</Message></Error>".encode()
+        # The answer to HEAD has no content, so it cannot say that its 400 is transient.
+        return lambda request: None if (status, request.command) == (400, "HEAD") else (status, headers, content)
+
+    with serve("http", files) as (url, server), Retries(limit=1).in_use():
+        for name, value in {"ENDPOINT_URL": url, "ACCESS_KEY_ID": "nobody", "SECRET_ACCESS_KEY": "none"}.items():
+            monkeypatch.setenv(f"AWS_{name}", value)
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+        monkeypatch.setattr(s3fs.S3FileSystem, "retries", 1)
+        monkeypatch.setattr(s3fs.S3FileSystem, "cachable", False)
+        place, content = RemotePath.at("s3://pair/x.npy"), (files / "pair" / "x.npy").read_bytes()
+        reads = (lambda: place.read_rows(np.array([128]), 12).tobytes(), lambda: place.open().read()[128:140])
+        for fault, reason in [
+            (error(503, "SlowDown", **{"Retry-After": "7200"}), "HTTP 503 .* wait for 7,200 s"),
+            (error(500, "InternalError"), "HTTP 500"),
+            (error(400, "RequestTimeout"), "HTTP 400 RequestTimeout"),
+            (in_turn("reset"), "the connection"),
+            (in_turn("cut"), "cut short"),
+        ]:
+            for read in reads:
+                server.fault = in_turn(None)
+                assert read() == content[128:140]
+                server.fault = fault
+                with pytest.raises(StoreUnavailableError, match=reason):
+                    read()
+        server.fault = error(503, "SlowDown")
+        for request in (place.exists, place.parent.files):
+            with pytest.raises(StoreUnavailableError, match="HTTP 503"):
+                request()
+        server.fault = error(403, "AccessDenied")
+        with pytest.raises(DataError, match="cannot be read"):
+            open_source("csv", SourceOptions("s3://pair/x.npy"))
