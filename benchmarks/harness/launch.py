@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.launch.environment import Launcher, prepare
+from hpctrain.launch.mpi_defaults import for_intel_mpi, for_open_mpi
 
 # As the Makefile has them: Open MPI refuses root, and more ranks than cores, unless told otherwise.
 ENVIRONMENT = {
@@ -26,8 +27,9 @@ def tuned(ranks: int, ranks_per_host: int | None = None) -> dict[str, str]:
     `ranks_per_host`, as on several hosts.
     """
     environment: dict[str, str] = {}
-    prepare(Launcher("mpirun", 0, ranks, 0, ranks_per_host or ranks), environ=environment)
-    return environment
+    on_host = ranks_per_host or ranks
+    crowded = prepare(Launcher("mpirun", 0, ranks, 0, on_host), environ=environment).crowded
+    return environment | for_open_mpi(on_host == ranks, crowded, {}) | for_intel_mpi(crowded, {})
 
 
 def start(

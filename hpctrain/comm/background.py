@@ -11,6 +11,7 @@ tasks of the process: it polls these transfers, continues a task when its transf
 - Each owner of tasks has its own messages, a `Channel`. All ranks create their channels in the same order.
 - An exception in a task is raised by the `wait` of this task only.
 - A thread that waits for a task takes it over from the worker, so the sleep of the worker does not delay the result.
+- If MPI does not allow several threads, there is no worker thread: tasks continue whenever this rank waits.
 
 `docs/decisions/background.md` explains why there is one thread.
 """
@@ -26,12 +27,17 @@ from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Any, Generic, TypeVar
 
-from hpctrain.comm.backoff import Backoff
+from hpctrain.comm.backoff import WHILE_WAITING, Backoff
 from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps
 from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.errors import CommunicationError
 
 T = TypeVar("T")
+
+HOW_TO_GET_THREADS = (
+    'request "multiple" (comm.thread_level, init(thread_level=), MPI4PY_RC_THREAD_LEVEL) before anything else starts '
+    "MPI; Cray MPICH may also need MPICH_MAX_THREAD_SAFETY=multiple"
+)
 
 _TAGS_OF_A_CHANNEL = 32
 
@@ -143,6 +149,8 @@ class Task(Generic[T]):
         """Run the steps that need no waiting; returns whether `wait` would return immediately."""
         while self.advance():
             pass
+        for work in list(WHILE_WAITING):  # other ranks may wait for another task first
+            work()
         return self.has_ended
 
     def wait(self, seconds: float = inf) -> T:
@@ -196,17 +204,28 @@ class Task(Generic[T]):
                 self.has_ended = True
 
 
-def _check_threads() -> None:
-    """Raise CommunicationError if only some threads may call MPI, because it could hang or mix up messages."""
+def limited_thread_level() -> str:
+    """MPI's thread level, if MPI runs and threads may not call it at the same time; else empty."""
     mpi = sys.modules.get("hpctrain.comm.mpi")
-    if mpi is None or not mpi.MPI.Is_initialized() or mpi.MPI.Is_finalized():
-        return
-    if mpi.MPI.Query_thread() < mpi.MPI.THREAD_MULTIPLE:
+    level = "" if mpi is None else str(mpi.thread_level())
+    return "" if level == "multiple" else level
+
+
+def _run_while_waiting(task: Task[Any], level: str) -> None:
+    """Let the waits of this process run a task. Raises CommunicationError if this thread must not call MPI at all."""
+    if level != "serialized" and threading.current_thread() is not threading.main_thread():
         raise CommunicationError(
-            "background communication needs MPI_THREAD_MULTIPLE, but MPI was started with a lower level: call "
-            "hpctrain.init() before anything else starts MPI; with Cray MPICH set "
-            "MPICH_MAX_THREAD_SAFETY=multiple"
+            f'a thread communicates, as backward does on a GPU, but MPI\'s thread level is "{level}": use '
+            f'"serialized", or {HOW_TO_GET_THREADS}'
         )
+
+    def work() -> bool:
+        advanced = task.advance()
+        if task.has_ended and work in WHILE_WAITING:
+            WHILE_WAITING.remove(work)
+        return advanced
+
+    WHILE_WAITING.append(work)
 
 
 class BackgroundWorker:
@@ -233,8 +252,9 @@ class BackgroundWorker:
 
     def add(self, task: Task[Any]) -> None:
         """Also run this task."""
-        if self._thread is None:
-            _check_threads()
+        if self._thread is None and (level := limited_thread_level()):
+            _run_while_waiting(task, level)
+            return
         with self._changed:
             self._new.append(task)
             if self._thread is None:

@@ -8,6 +8,9 @@ from collections.abc import Callable
 
 _SHORTEST_SLEEP = 50e-6  # seconds; a shorter sleep takes as long
 
+WHILE_WAITING: list[Callable[[], bool]] = []
+"""Work that no thread may do, so that every wait does it between two polls. Each returns whether it made progress."""
+
 
 class Backoff:
     """One wait.
@@ -33,6 +36,8 @@ class Backoff:
 
     def pause(self) -> None:
         """Called between two polls."""
+        if WHILE_WAITING and any([work() for work in list(WHILE_WAITING)]):  # noqa: C419 - all of them
+            return
         waited = time.perf_counter() - self._start
         if waited < self._seconds_to_yield:
             os.sched_yield()

@@ -19,8 +19,9 @@ usage: python -m hpctrain.doctor
        mpirun -n 8 python -m hpctrain.doctor
        srun python -m hpctrain.doctor
 
-Checks Python, MPI, the launcher, the nodes, GPUs and Slurm for a job that is started in the same way, and warns of
-known problems. Exit codes: 0 the job will work, 2 it will not.
+Checks Python, MPI with its transport and thread level, the launcher, the nodes, GPUs and Slurm for a job that is
+started in the same way, and warns of known problems.
+Exit codes: 0 the job will work, 2 it will not.
 """
 
 

@@ -59,7 +59,7 @@ def mpi(found: Diagnostics) -> tuple[Status, str]:
     """Whether MPI can be loaded at all."""
     if "mpi4py" not in found.packages:
         words = 'mpi4py is not installed: only run.local_ranks works; to use MPI, pip install "hpctrain[mpi]"'
-        return Status.PROBLEM if found.launcher.launched and found.launcher.name != LOCAL else Status.WARNING, words
+        return Status.PROBLEM if found.launcher.needs_mpi else Status.WARNING, words
     if found.mpi.error:
         return (
             Status.PROBLEM,
@@ -69,12 +69,44 @@ def mpi(found: Diagnostics) -> tuple[Status, str]:
     return Status.OK, f"{found.mpi.library}{where}, mpi4py {found.packages['mpi4py']}"
 
 
+def transport(found: Diagnostics) -> tuple[Status, str]:
+    """How MPI would reach other nodes from this one, and whether it leaves a fast network unused."""
+    if found.mpi.error:
+        return Status.OK, "not tested: MPI does not start"
+    origin = f"pip's {found.mpi.wheel}" if found.mpi.wheel else "the site's MPI, with its own settings"
+    words = f"{found.mpi.transport or 'not reported by the library'}; {origin}"
+    if better := found.mpi.transport_without_threads:
+        return Status.WARNING, f"{words}. {better} lacks thread support: to use it, set comm.thread_level=serialized"
+    if found.has_fabric and found.mpi.has_only_tcp:
+        remedy = "use the MPI of the cluster" if found.mpi.wheel else "ask the administrators which settings use it"
+        return Status.WARNING, f"{words}. Only TCP, although this node has a faster network: {remedy}"
+    return Status.OK, words
+
+
+def thread_level(found: Diagnostics) -> tuple[Status, str]:
+    """Whether threads may call MPI at the same time."""
+    if found.mpi.error:
+        return Status.OK, "not tested: MPI does not start"
+    if found.mpi.thread_level in ("multiple", ""):
+        return Status.OK, found.mpi.thread_level or "unknown"
+    return Status.WARNING, (
+        f"{found.mpi.thread_level}: communication does not overlap computation, stalls are not reported, and the "
+        "backend of torch.distributed is refused"
+    )
+
+
 def launcher(found: Diagnostics) -> tuple[Status, str]:
     """The launcher, and whether the ranks see each other."""
+    if found.override_problem:
+        is_valid = found.variables.get("HPCTRAIN_LAUNCHER") == "none"
+        return Status.WARNING if is_valid else Status.PROBLEM, found.override_problem
     if not found.launcher.launched:
-        return Status.OK, "none: a world of one"
+        in_step = "SLURM_STEP_ID" in found.variables
+        return Status.OK, f"none: a world of one{', in the shell of a Slurm job' if in_step else ''}"
     if found.launcher.name == LOCAL:
         return Status.OK, f"local, {count(found.world_size, 'rank')} over shared memory"
+    if not found.launcher.needs_mpi:
+        return Status.OK, f"{found.launcher.name}, 1 rank, without MPI"
     if found.mpi.error:
         return Status.PROBLEM, f"{found.launcher.name}, but without MPI its processes cannot connect to each other"
     try:
@@ -190,6 +222,8 @@ _CHECKS: tuple[Callable[[Diagnostics], tuple[Status, str]], ...] = (
     python,
     packages,
     mpi,
+    transport,
+    thread_level,
     launcher,
     nodes,
     cores,

@@ -6,14 +6,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hpctrain.comm.connect import connect
-from hpctrain.doctor.mpi_probe import FoundMpi, probe_mpi
+from hpctrain.doctor.mpi_probe import FoundMpi, has_fabric, probe_mpi
+from hpctrain.errors import SettingsError
 from hpctrain.launch.environment import (
-    LOCAL,
     Launcher,
     PreparedEnvironment,
     detect_launcher,
     local_process,
+    notes_on_override,
     prepare,
+    prepare_mpi,
     recorded,
     root_may_run,
 )
@@ -33,6 +35,8 @@ class Diagnostics:
     mpi: FoundMpi
     hosts: tuple[Host, ...]  # the node of each rank that this one can talk to
     root_may_run: bool
+    has_fabric: bool = False  # whether this node has a network adapter that is faster without TCP
+    override_problem: str = ""  # what is wrong with HPCTRAIN_LAUNCHER
 
     @property
     def world_size(self) -> int:
@@ -48,14 +52,19 @@ def collect_diagnostics() -> Diagnostics:
     mpi = probe_mpi() if "mpi4py" in packages else FoundMpi(error="mpi4py is not installed")
     # Some libraries end the process if the launcher of another library started it, or if they cannot start without a
     # launcher.
-    needs_mpi = launcher.launched and launcher.name != LOCAL
-    can_connect = not needs_mpi or (not mpi.error and can_start(launcher, mpi.library))
-    hosts = _hosts_of_all(launcher) if can_connect else (look_at_host(),)
-    return Diagnostics(launcher, preparation, variables, packages, mpi, hosts, may_run)
+    can_connect = not launcher.needs_mpi or (not mpi.error and can_start(launcher, mpi.library))
+    hosts = _hosts_of_all(launcher, preparation) if can_connect else (look_at_host(),)
+    try:
+        override_problem = "".join(notes_on_override())
+    except SettingsError as error:
+        override_problem = str(error)
+    return Diagnostics(launcher, preparation, variables, packages, mpi, hosts, may_run, has_fabric(), override_problem)
 
 
-def _hosts_of_all(launcher: Launcher) -> tuple[Host, ...]:
-    comm = connect(launcher.launched, process=local_process(), name=launcher.words)
+def _hosts_of_all(launcher: Launcher, preparation: PreparedEnvironment) -> tuple[Host, ...]:
+    comm = connect(
+        launcher.needs_mpi, lambda _: prepare_mpi(launcher, preparation.crowded), local_process(), launcher.words
+    )
     hosts = gather_hosts(comm, launcher)
     comm.close()
     return tuple(hosts)

@@ -13,6 +13,8 @@ from fractions import Fraction
 from pathlib import Path
 
 from hpctrain.comm.numa import own_cores
+from hpctrain.formatting import count
+from hpctrain.launch.ancestors import ancestors
 
 
 def usable_cores(pid: int = 0) -> frozenset[int]:
@@ -24,15 +26,42 @@ def usable_cores(pid: int = 0) -> frozenset[int]:
     return frozenset(sorted(own_cores(pid))[: cpu_quota()])
 
 
-def cores_of_node() -> int:
-    """The number of cores that the ranks of this node may use together.
+def cores_of_node(rank_variable: tuple[str, str] | None = None) -> int:
+    """An estimate of the cores that the ranks of this node may use together, for a rank that cannot ask the others.
 
     A launcher may bind each rank to its own cores and may itself use all of them; then the cores of the launcher count.
+    Wrapper scripts and container runtimes between the two are bound too. They are in the process group of the rank, or
+    have the `rank_variable` (name, value) that the launcher has set.
     """
-    try:
-        return len(usable_cores() | usable_cores(os.getppid()))
-    except (ProcessLookupError, PermissionError):
-        return len(usable_cores())
+    own = usable_cores()
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        for ancestor in ancestors():
+            cores = usable_cores(ancestor.pid)
+            is_wrapper = rank_variable and (ancestor.group == os.getpgrp() or ancestor.has_variable(*rank_variable))
+            if cores - own or not is_wrapper:
+                return len(own | cores)
+    return len(own)
+
+
+def cores_together(affinities: Sequence[frozenset[int]]) -> int:
+    """The number of cores that the ranks of this node may use together; `affinities` are their `usable_cores`."""
+    cores = len(frozenset[int]().union(*affinities))
+    return min(cores, cpu_quota() or cores)
+
+
+def notes_on_cores(ranks: int, cores: int, own: int, threads: int) -> list[str]:
+    """Messages for the user, if `ranks` of a node with `cores`, of which this one may use `own`, lack some."""
+    each = f"{count(threads, 'thread')} each"
+    if ranks > cores:
+        return [f"{ranks} ranks share {count(cores, 'core')}: ranks yield while they wait, {each}"]
+    if ranks * threads > cores:
+        return [f"{ranks} ranks with {each} need more than the {cores} cores of the node, and slow each other down"]
+    if threads > own:
+        return [
+            f"a rank has {threads} threads, and its launcher lets it run on {count(own, 'core')}: use "
+            f"mpirun --bind-to none, or srun --cpus-per-task={threads}"
+        ]
+    return []
 
 
 def cpu_quota(root: Path = Path("/sys/fs/cgroup"), membership: Path = Path("/proc/self/cgroup")) -> int | None:

@@ -19,7 +19,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.environment import detect_launcher, prepare, without_launcher
+from hpctrain.launch.environment import detect_launcher, prepare_mpi, without_launcher
 
 if TYPE_CHECKING:
     import numpy as np
@@ -143,9 +143,9 @@ class CudaDriver:
 
 def _main(device: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a crash is a valid result, and must not leave a core file
-    prepare(detect_launcher())
     from hpctrain.comm.mpi import reduce_local, start, world
 
+    prepare_mpi(detect_launcher())
     start()  # before the GPU is used, as in a job
     try:
         round_trip(world(), reduce_local, CudaDriver(device))

@@ -12,7 +12,11 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 
 from hpctrain.comm.local.memory import LocalProcess
+from hpctrain.errors import SettingsError
+from hpctrain.launch import mpi_defaults
+from hpctrain.launch.ancestors import ancestors
 from hpctrain.launch.cores import cores_of_node, usable_cores
+from hpctrain.launch.slurm_hosts import expand_hosts
 
 LOCAL = "local"
 """The name of hpctrain's own launcher, `hpctrain.local`."""
@@ -34,6 +38,11 @@ class Launcher:
         return self.name != "none"
 
     @property
+    def needs_mpi(self) -> bool:
+        """Whether MPI connects the ranks. The only task of a Slurm step needs no connection."""
+        return self.launched and self.name != LOCAL and (self.name, self.size) != ("srun", 1)
+
+    @property
     def words(self) -> str:
         """A description of this rank and its host, for messages before ranks are connected."""
         return f"rank {self.rank}{f' of {self.size}' if self.size else ''} on {socket.gethostname()}"
@@ -45,8 +54,8 @@ class PreparedEnvironment:
 
     threads: int  # number of threads that this rank computes with
     threads_chosen: bool  # whether the user set them (run.threads, OMP_NUM_THREADS), so that they must not be changed
-    notes: tuple[str, ...]  # messages for the user, once for the job
-    crowded: bool = False  # whether this node has more ranks than cores, as far as known from the launcher
+    cores: int = 1  # that the ranks of this node have together: an estimate, since they cannot communicate yet
+    crowded: bool = False  # whether this node has more ranks than that
 
 
 _LOCAL_RANK, _LOCAL_SIZE, _LOCAL_MEMORY = "HPCTRAIN_LOCAL_RANK", "HPCTRAIN_LOCAL_SIZE", "HPCTRAIN_LOCAL_MEMORY"
@@ -54,6 +63,7 @@ _LOCAL_RANK, _LOCAL_SIZE, _LOCAL_MEMORY = "HPCTRAIN_LOCAL_RANK", "HPCTRAIN_LOCAL
 # Name of the launcher, then its variables for rank, size, local rank, local size. The first whose rank is set is the
 # innermost: mpirun may run inside an allocation of srun, PALS or Flux, whose variables its ranks inherit. (Spectrum
 # MPI under jsrun sets Open MPI's too, and Hydra starts its proxies with srun: its ranks all have SLURM_PROCID=0.)
+# `_is_innermost` has the exceptions.
 _LAUNCHERS = (
     (LOCAL, _LOCAL_RANK, _LOCAL_SIZE, _LOCAL_RANK, _LOCAL_SIZE),
     (
@@ -81,25 +91,17 @@ _LAUNCHERS = (
 # Further variables that identify a launcher, since other programs use or leave its rank variable.
 # A batch script has SLURM_PROCID=0 and SLURM_NTASKS, but no step; srun --mpi=pmi2 sets PMI_RANK, as Hydra does.
 _PROOFS = {"mpiexec (Hydra)": "MPI_LOCALRANKID", "srun": "SLURM_STEP_ID", "torchrun": "TORCHELASTIC_RUN_ID"}
+# Only the mpiexec of PALS sets these. On Cray systems srun (--mpi=cray_shasta) and Flux set its other variables too.
+_ONLY_PALS = ("PALS_LOCAL_SIZE", "PALS_DEPTH")
+_INTERACTIVE_STEP = "4294967290"  # the step of the shell that salloc starts, with use_interactive_step
+_NO_LAUNCHER = Launcher("none", 0, 1, 0, 1)
+_OVERRIDE = "HPCTRAIN_LAUNCHER"
 
 _TUNING = "HPCTRAIN_TUNING"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
-# For each shared window, Open MPI's one-sided component for UCX prints a warning on every rank, and is then not used.
-_ALWAYS = {"OMPI_MCA_osc": "^ucx"}
-# Without a fabric, Open MPI's libfabric transport sleeps for a second when MPI_Init closes it. Ranks of one node
-# communicate through shared memory, and do not need it.
-_ON_ONE_NODE = {"OMPI_MCA_btl": "^ofi"}
-# Over TCP, Open MPI announces a message of 64 KiB or more, and sends it after an answer, which comes late from a rank
-# that computes. With these limits, segments of a ring (`layout/segments.py`) are sent at once. Each needs the others.
-_BETWEEN_NODES = dict.fromkeys(
-    ("OMPI_MCA_btl_tcp_eager_limit", "OMPI_MCA_btl_tcp_rndv_eager_limit", "OMPI_MCA_btl_tcp_max_send_size"),
-    str(640 * 1024),
-)
 # Without mpirun, Open MPI leaves its segment of shared memory, 16 MiB, in /dev/shm: so it is switched off.
 _ALONE = {"OMPI_MCA_btl": "self"}
-# Waiting ranks yield their core in Open MPI and Intel MPI. MPICH does so by default.
-_CROWDED = {"OMPI_MCA_mpi_yield_when_idle": "1", "I_MPI_THREAD_YIELD": "3", "I_MPI_THREAD_SLEEP": "0"}
 
 _MLFLOW = {
     "MLFLOW_ALLOW_FILE_STORE": "true",
@@ -116,10 +118,9 @@ _RECORDED = (
     "OMP_PROC_BIND",
     "OMP_PLACES",
     "CUDA_VISIBLE_DEVICES",
-    *_ALWAYS,
-    *_ON_ONE_NODE,
-    *_BETWEEN_NODES,
-    *_CROWDED,
+    _OVERRIDE,
+    "MPI4PY_RC_THREAD_LEVEL",
+    *mpi_defaults.VARIABLES,
     *_ROOT,
     "OMPI_MCA_pml",
     "OMPI_MCA_coll",
@@ -141,6 +142,8 @@ _RECORDED = (
 # Variables of launchers. A child process without them is not a rank.
 _LAUNCHER_PREFIXES = (
     "HPCTRAIN_LOCAL_",
+    _OVERRIDE,
+    "TORCHELASTIC_",
     "OMPI_COMM_WORLD_",
     # Open MPI 4 sets these for its ranks. With them a process that starts alone would fail in MPI_Init.
     "OMPI_MCA_ess",
@@ -159,14 +162,72 @@ _LAUNCHER_PREFIXES = (
 
 
 def detect_launcher(environ: Mapping[str, str] = os.environ) -> Launcher:
-    """Find the launcher of this process. Needs no MPI."""
+    """Find the launcher of this process. Needs no MPI.
+
+    HPCTRAIN_LAUNCHER overrides it, except in local ranks: with "none" the process is a world of one, and with "mpi" it
+    starts MPI, which tells its rank.
+    """
+    found, override = _launcher_by_variables(environ), environ.get(_OVERRIDE)
+    if found.name == LOCAL:
+        return found
+    if override == "mpi":
+        return found if found.needs_mpi else Launcher("an unknown launcher", 0, None, None, None)
+    if override == "none" or (found.name == "srun" and _is_in_interactive_shell(environ)):
+        return _NO_LAUNCHER
+    return found
+
+
+def _launcher_by_variables(environ: Mapping[str, str]) -> Launcher:
+    found = []
     for name, *variables in _LAUNCHERS:
         rank, size, local_rank, local_size = (_number(environ.get(variable)) for variable in variables)
-        if rank is not None and environ.get(_PROOFS.get(name, variables[0])):
+        if rank is not None and environ.get(_PROOFS.get(name, variables[0])) and _is_innermost(name, environ):
             if name == "srun":
                 local_size = _tasks_on_node(environ)
-            return Launcher(name, rank, size, local_rank, local_size)
-    return Launcher("none", 0, 1, 0, 1)
+                size = None if size == 1 and "SLURM_HET_SIZE" in environ else size  # other components may have more
+            found.append(Launcher(name, rank, size, local_rank, local_size))
+    if not found:
+        return _NO_LAUNCHER
+    first, last = found[0], found[-1]
+    # Another launcher may start torchrun on each node. With one process each, its processes are ranks of that launcher.
+    return last if last.name == "torchrun" and first.name != LOCAL and last.size != first.size else first
+
+
+def _is_innermost(name: str, environ: Mapping[str, str]) -> bool:
+    """False if the variables of this launcher, which are set, come from another one, or have been inherited."""
+    if name == "mpiexec (PALS)":
+        return any(map(environ.get, _ONLY_PALS)) or not any(map(environ.get, ("SLURM_STEP_ID", "FLUX_TASK_RANK")))
+    if name == "srun" and "SLURM_HET_SIZE" not in environ:
+        tasks = environ.get("SLURM_STEP_NUM_TASKS")
+        has_same_size = tasks is None or environ.get("PMI_SIZE", tasks) == tasks
+        return has_same_size and environ.get("PMIX_NAMESPACE", "slurm").startswith("slurm")
+    return True
+
+
+def _is_in_interactive_shell(environ: Mapping[str, str]) -> bool:
+    """Whether this process is a command in the shell of salloc or of `srun --pty bash`, and not a task of the step.
+
+    The variables of `srun -n 4 --pty bash` are those of `srun -n 4 --pty python`, and further steps inherit them.
+    """
+    if environ["SLURM_STEP_ID"] == _INTERACTIVE_STEP:
+        return True
+    return "SLURM_PTY_PORT" in environ and any(ancestor.is_interactive_shell for ancestor in ancestors())
+
+
+def notes_on_override(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """A note if HPCTRAIN_LAUNCHER separates processes that were started together; SettingsError for a wrong value."""
+    override = environ.get(_OVERRIDE, "")
+    if override not in ("", "auto", "none", "mpi"):
+        raise SettingsError(f'{_OVERRIDE}={override!r}: it must be "auto", "none" (a world of one) or "mpi"')
+    found = detect_launcher({**environ, _OVERRIDE: "auto"})
+    if override == "none" and found.needs_mpi and found.size != 1:
+        return [f"{_OVERRIDE}=none: this process is a world of one, although {found.name} has started several"]
+    return []
+
+
+def for_launcher(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """The environment for a launcher that this process starts: its ranks must not inherit the override "none"."""
+    return {name: value for name, value in environ.items() if (name, value) != (_OVERRIDE, "none")}
 
 
 def local_process(environ: Mapping[str, str] = os.environ) -> LocalProcess | None:
@@ -184,30 +245,27 @@ def with_local_process(process: LocalProcess, environ: Mapping[str, str] = os.en
 def prepare(
     launcher: Launcher, threads: int = 0, environ: MutableMapping[str, str] = os.environ
 ) -> PreparedEnvironment:
-    """Set the variables that MPI and NumPy read when they load, unless the user has set them. Call it before that.
+    """Set the number of threads that NumPy and torch read when they load, unless the user has. Call it before that.
 
     `threads` is run.threads; 0: this rank's share of the cores. Ranks cannot communicate yet, so each divides the cores
     of the node by its ranks; `cores.share_of_cores` computes the exact share later.
     """
-    cores, own, ranks = cores_of_node(), len(usable_cores()), launcher.local_size or 1
-    defaults = dict(_ALWAYS)
-    if launcher.size is not None and launcher.size == launcher.local_size:
-        defaults |= _ON_ONE_NODE
-    elif not _BETWEEN_NODES.keys() & environ.keys():
-        defaults |= _BETWEEN_NODES
-    if ranks > cores:
-        defaults |= _CROWDED
+    variable = next((variable for name, variable, *_ in _LAUNCHERS if name == launcher.name), None)
+    cores = cores_of_node((variable, str(launcher.rank)) if variable else None)
+    own, ranks = len(usable_cores()), launcher.local_size or 1
     chosen = chosen_threads(threads, environ)
     used = chosen or max(1, min(own, cores // ranks))
     if threads:
         environ.update(dict.fromkeys(_THREADS, str(threads)))
-    for name, value in (defaults | dict.fromkeys(_THREADS, str(used))).items():
-        environ.setdefault(name, value)
-    notes = _notes(ranks, cores, own, used)
-    if not chosen and own < cores // ranks and launcher.name.startswith("mpirun"):
-        left_idle = f"mpirun binds each rank to {own} of {cores // ranks} cores"
-        notes.append(f"{left_idle}: use them all with mpirun --bind-to none")
-    return PreparedEnvironment(used, bool(chosen), tuple(notes), ranks > cores)
+    for name in _THREADS:
+        environ.setdefault(name, str(used))
+    return PreparedEnvironment(used, bool(chosen), cores, ranks > cores)
+
+
+def prepare_mpi(launcher: Launcher, crowded: bool = False, environ: MutableMapping[str, str] = os.environ) -> None:
+    """Set the defaults of `mpi_defaults`. Call it when the MPI library is loaded, before it starts."""
+    on_one_node = launcher.size is not None and launcher.size == launcher.local_size
+    environ.update(mpi_defaults.defaults_for(mpi_defaults.loaded_libmpi(), on_one_node, crowded, environ))
 
 
 def chosen_threads(threads: int, environ: Mapping[str, str] = os.environ) -> int:
@@ -240,6 +298,28 @@ def set_torchrun_variables(launcher: Launcher, environ: MutableMapping[str, str]
     for name, value in zip(variables, values, strict=True):
         if launcher.launched and value is not None:
             environ.setdefault(name, str(value))
+
+
+def correct_slurm_variables(launcher: Launcher, environ: MutableMapping[str, str] = os.environ) -> None:
+    """Make Slurm's variables describe this rank, if a launcher other than srun has started it in a Slurm job.
+
+    Its ranks all inherit SLURM_PROCID=0 from the batch shell, and Lightning, Ignite and many scripts believe that.
+    They prefer torchrun's variables themselves.
+    """
+    rank, size, local_rank, local_size = launcher.rank, launcher.size, launcher.local_rank, launcher.local_size
+    if "SLURM_JOB_ID" not in environ or launcher.name in ("none", "srun", "torchrun") or size is None:
+        return
+    values = {"PROCID": rank, "NTASKS": size, "NPROCS": size, "LOCALID": local_rank}
+    if local_size and local_rank is not None:
+        hosts = expand_hosts(environ.get("SLURM_JOB_NODELIST", ""))
+        here = socket.gethostname().partition(".")[0]
+        node = hosts.index(here) if here in hosts else -((local_rank - rank) // local_size)  # else assume blocks
+        values |= {"NTASKS_PER_NODE": local_size, "NODEID": 0 if size == local_size else node}
+        if size % local_size == 0:
+            values["NNODES"] = size // local_size
+    environ.update({f"SLURM_{name}": str(value) for name, value in values.items() if value is not None})
+    if size == local_size:  # libraries meet at the first node of the job, and the shell of salloc may be elsewhere
+        environ.setdefault("MASTER_ADDR", "127.0.0.1")
 
 
 def prepare_mlflow(environ: MutableMapping[str, str] = os.environ) -> None:
@@ -286,29 +366,15 @@ def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
     return min(map(int, nodes), default=None)
 
 
-def without_launcher(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """The environment for a child process that is not a rank of this job."""
-    return {name: value for name, value in environ.items() if not name.startswith(_LAUNCHER_PREFIXES)} | _ALONE
+def without_launcher(environ: Mapping[str, str] = os.environ, *, transports: bool = False) -> dict[str, str]:
+    """The environment for a child process that is not a rank of this job; with Open MPI's `transports`, or without."""
+    kept = {name: value for name, value in environ.items() if not name.startswith(_LAUNCHER_PREFIXES)}
+    return kept if transports else kept | _ALONE
 
 
 def root_may_run(environ: Mapping[str, str] = os.environ) -> bool:
     """Whether Open MPI's mpirun would run for this user: root needs two variables for it."""
     return os.geteuid() != 0 or all(environ.get(name) == "1" for name in _ROOT)
-
-
-def _notes(ranks: int, cores: int, own: int, threads: int) -> list[str]:
-    each = f"{threads} thread{'s' if threads > 1 else ''} each"
-    if ranks > cores:
-        share = f"{ranks} ranks share {cores} core{'s' if cores > 1 else ''}"
-        return [f"{share}: ranks yield while they wait, {each}"]
-    if ranks * threads > cores:
-        return [f"{ranks} ranks with {each} need more than the {cores} cores of the node, and slow each other down"]
-    if threads > own:
-        return [
-            f"a rank has {threads} threads, and its launcher lets it run on {own} core{'s' if own > 1 else ''}: use "
-            f"mpirun --bind-to none, or srun --cpus-per-task={threads}"
-        ]
-    return []
 
 
 def _number(text: str | None) -> int | None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hpctrain.comm.communicator import Communicator
-from hpctrain.launch.cores import cores_of_node, usable_cores
+from hpctrain.launch.cores import cores_of_node, cores_together, usable_cores
 from hpctrain.launch.environment import Launcher
 
 
@@ -46,18 +46,22 @@ def look_at_host() -> Host:
 def gather_hosts(comm: Communicator, launcher: Launcher) -> list[Host]:
     """The node of every rank, in rank order; the first rank of each node looks at it. All ranks.
 
-    srun gives a step some cores of each node, and its own process there may use all: those of the ranks count.
+    A node has the cores of the launcher, which may leave some idle. But those of the ranks count if they are more, or
+    too few for the ranks; and under srun, whose process may also use the cores of other jobs.
     """
     places = comm.gather_objects((platform.node(), usable_cores()))
     names = [name for name, _ in places]
     first = names.index(names[comm.rank])
     seen = comm.gather_objects(look_at_host() if first == comm.rank else None)
-    if launcher.name == "srun":
-        cores: dict[str, set[int]] = {}
-        for name, own in places:
-            cores.setdefault(name, set()).update(own)
-        seen = [host and replace(host, cores=len(cores[host.name])) for host in seen]
-    return [host for host in (seen[names.index(name)] for name in names) if host is not None]
+    affinities: dict[str, list[frozenset[int]]] = {}
+    for name, own in places:
+        affinities.setdefault(name, []).append(own)
+    hosts = {}
+    for host in filter(None, seen):
+        together = cores_together(affinities[host.name])
+        is_decisive = launcher.name == "srun" or together < len(affinities[host.name]) or together > host.cores
+        hosts[host.name] = replace(host, cores=together) if is_decisive else host
+    return [hosts[name] for name in names]
 
 
 def by_node(hosts: Sequence[Host]) -> list[tuple[Host, list[int]]]:

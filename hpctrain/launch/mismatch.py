@@ -21,6 +21,7 @@ _LIBRARIES = {
     "mpiexec (Hydra)": ("MPICH", "Intel MPI", "MVAPICH", "Cray MPICH"),
 }
 
+_IF_ALONE = ". If this is a shell, and only it runs the command, set HPCTRAIN_LAUNCHER=none"
 _MPICH_BYTES = 5_400_000  # shared memory that MPICH 5.0.2 uses in MPI_Init for each of 1 to 4 ranks
 _RANK_BYTES = 19_000_000  # the private memory of a Python that has imported NumPy and joined a world
 
@@ -45,6 +46,8 @@ def can_start(launcher: Launcher, library: str) -> bool:
 def check_before_start(launcher: Launcher, library: str) -> None:
     """Check everything that could make MPI_Init hang or crash. Raises EnvironmentProblem with a solution."""
     check_library(launcher, library)
+    if launcher.name == "torchrun":  # its processes may have inherited one rank of an outer launcher
+        check_world(launcher, 1, library)
     check_shared_memory(launcher, library)
 
 
@@ -102,6 +105,7 @@ def check_local_launch(launcher: Launcher, size: int) -> None:
         raise EnvironmentProblem(
             f"{launcher.name} has started {several} processes, and each of them would start {size} local ranks: "
             "use only one of the two (run.local_ranks=0, or one process)"
+            f"{_IF_ALONE if launcher.name == 'srun' else ''}"
         )
     if size * _RANK_BYTES > (free := free_memory()):
         raise EnvironmentProblem(
@@ -113,7 +117,12 @@ def check_local_launch(launcher: Launcher, size: int) -> None:
 def _way_out(launcher: Launcher, library: str) -> str:
     if launcher.name == "srun":
         interface = "pmix" if library.startswith("Open MPI") else "pmi2"
-        return f"Specify the MPI for srun: srun --mpi={interface} (srun --mpi=list shows all options)"
+        intel = ", with I_MPI_PMI_LIBRARY set to Slurm's libpmi2.so" if library.startswith("Intel MPI") else ""
+        cray = "; Cray MPICH needs --mpi=cray_shasta" if "MPICH" in library else ""
+        return (
+            f"Specify the MPI for srun: srun --mpi={interface}{intel} (srun --mpi=list shows all options{cray})"
+            f"{_IF_ALONE}"
+        )
     if launcher.name == "torchrun":
         return "torchrun does not start MPI: use mpirun or srun"
     own = Path(sys.prefix) / "bin" / "mpiexec"

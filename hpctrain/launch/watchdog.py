@@ -85,4 +85,4 @@ def watchdog_of_process(rank: int, size: int, part: Hashable = None) -> Watchdog
 def _can_communicate() -> bool:
     """Whether another thread may send and receive: with MPI, between its start and its end."""
     mpi = sys.modules.get("hpctrain.comm.mpi")
-    return mpi is None or (not mpi.MPI.Is_finalized() and mpi.MPI.Query_thread() == mpi.MPI.THREAD_MULTIPLE)
+    return mpi is None or not mpi.MPI.Is_initialized() or mpi.thread_level() == "multiple"

@@ -3,14 +3,26 @@
 from __future__ import annotations
 
 import atexit
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from hpctrain.errors import DeadlockError, SettingsError
-from hpctrain.launch.cores import set_threads, share_of_cores, usable_cores
-from hpctrain.launch.environment import Launcher, detect_launcher, local_process, prepare, remember_threads, tuning_file
+from hpctrain.launch.cores import cores_together, notes_on_cores, set_threads, share_of_cores, usable_cores
+from hpctrain.launch.environment import (
+    Launcher,
+    PreparedEnvironment,
+    correct_slurm_variables,
+    detect_launcher,
+    local_process,
+    notes_on_override,
+    prepare,
+    prepare_mpi,
+    remember_threads,
+    tuning_file,
+)
 from hpctrain.launch.mismatch import check_before_start, check_world
 from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.startup import Startup
@@ -22,6 +34,8 @@ if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
     from hpctrain.comm.communicator import Communicator
     from hpctrain.launch.watchdog import Watchdog
+
+ThreadLevel = Literal["auto", "multiple", "serialized", "funneled"]
 
 
 @dataclass(frozen=True)
@@ -83,6 +97,7 @@ _DEFAULTS: Mapping[str, Any] = {
     "stall_seconds": 300.0,
     "stall_action": "report",
     "device_path": "auto",
+    "thread_level": "auto",
 }
 _HERE: list[_Joined] = []  # at most one
 
@@ -94,6 +109,7 @@ def join(
     stall_seconds: float = 0.0,
     stall_action: Literal["report", "stop"] = "report",
     of: MPI.Intracomm | None = None,
+    thread_level: ThreadLevel = "auto",
 ) -> World:
     """Join the other ranks. All ranks must call, if possible before the import of NumPy, which reads `threads` then.
 
@@ -104,12 +120,14 @@ def join(
         device_path: for arrays on GPUs; see `init`.
         stall_seconds, stall_action: with "stop", a process ends if it waits longer than this for others in MPI_Init.
         of: a communicator whose ranks are to be the world, instead of all that the launcher has started.
+        thread_level: to request from MPI; see `init`.
 
     Raises EnvironmentProblem if launcher and MPI do not fit together, and SettingsError if rank 0 cannot use the tuning
     file.
     """
     startup, launcher = Startup(), detect_launcher()
     raise_open_files_limit()
+    notes = notes_on_override()
     preparation = prepare(launcher, threads)
     from hpctrain.collectives.group import Group  # these import NumPy, which reads its threads from the environment
     from hpctrain.comm.connect import connect
@@ -120,8 +138,9 @@ def join(
     startup.end("import")
     stop_after = stall_seconds if stall_action == "stop" else 0.0
     if of is None:
-        check = partial(check_before_start, launcher)
-        comm = connect(launcher.launched, check, local_process(), launcher.words, stop_after)
+        before_start = partial(_before_start, launcher, preparation)
+        level = "" if thread_level == "auto" else thread_level
+        comm = connect(launcher.needs_mpi, before_start, local_process(), launcher.words, stop_after, level)
         check_world(launcher, comm.size, comm.library)
         part = None
     else:
@@ -136,22 +155,60 @@ def join(
         comm = part = world(of)
     if launcher.launched:
         end_world_on_exceptions(comm)
+    correct_slurm_variables(launcher)
+    notes += _notes_on_thread_level(comm, stop_after > 0)
+    node = comm.split_by_node()
+    affinities, local_rank = node.gather_objects(usable_cores()), node.rank
+    node.close()
+    cores = cores_together(affinities)
     file = tuning or tuning_file()
     watchdog = watchdog_of_process(comm.rank, comm.size, part)
-    tables = agreed_tuning(comm, file, preparation.crowded)
+    # A part of the ranks does not see the others that use its cores.
+    tables = agreed_tuning(comm, file, len(affinities) > cores or (of is not None and preparation.crowded))
     group = Group(comm, tables, watchdog.recorder, prove_cuda_aware, device_path)
     atexit.register(group.worker.close)  # runs after functions registered later, such as the end of the stall watch
     used = preparation.threads
-    affinities = group.node_comm.gather_objects(usable_cores())
     if not preparation.threads_chosen and of is None:  # other ranks of the node use their share for something else
-        used = share_of_cores(affinities, group.local_rank)
+        used = share_of_cores(affinities, local_rank)
         remember_threads(used)
     set_threads(used)
     startup.end("mpi_init")
-    notes = (*preparation.notes, *notes_on(group.tuning, comm.library, file))
+    ranks, own = len(affinities), len(affinities[local_rank])
+    notes += notes_on_cores(ranks, cores if ranks > cores else max(cores, preparation.cores), own, used)
+    if not preparation.threads_chosen and own < preparation.cores // ranks and launcher.name.startswith("mpirun"):
+        left_idle = f"mpirun binds each rank to {own} of {preparation.cores // ranks} cores"
+        notes.append(f"{left_idle}: use them all with mpirun --bind-to none")
+    notes += notes_on(group.tuning, comm.library, file)
     if joined() is None:
         _HERE[:] = [_Joined(group, comm, {})]
-    return World(group, comm, watchdog, launcher, used, notes, startup)
+    return World(group, comm, watchdog, launcher, used, tuple(notes), startup)
+
+
+def _before_start(launcher: Launcher, preparation: PreparedEnvironment, library: str) -> None:
+    check_before_start(launcher, library)
+    prepare_mpi(launcher, preparation.crowded)
+
+
+def _notes_on_thread_level(comm: Communicator, stops_at_stalls: bool) -> list[str]:
+    """A note if threads may not call MPI together; raises SettingsError if the stall watch must end the job, or if the
+    levels of ranks differ. All ranks.
+    """
+    from hpctrain.comm.background import HOW_TO_GET_THREADS, limited_thread_level
+
+    level = limited_thread_level()
+    if len(levels := set(comm.gather_objects(level or "multiple"))) > 1:
+        raise SettingsError(
+            f"ranks run MPI with different thread levels ({', '.join(sorted(levels))}): pass MPI4PY_RC_THREAD_LEVEL to "
+            "all nodes (mpirun -x), or use comm.thread_level"
+        )
+    if not level:
+        return []
+    if stops_at_stalls:
+        raise SettingsError(
+            f'stall_action="stop" needs the thread level "multiple", and {comm.library} runs with "{level}": use '
+            f'stall_action="report", or {HOW_TO_GET_THREADS}'
+        )
+    return [f"MPI's thread level is {level}: communication does not overlap computation, and stalls are not reported"]
 
 
 def init(
@@ -161,6 +218,7 @@ def init(
     stall_action: Literal["report", "stop"] | None = None,
     device_path: Literal["auto", "nccl", "cuda_aware", "staged"] | None = None,
     comm: MPI.Intracomm | None = None,
+    thread_level: ThreadLevel | None = None,
 ) -> Group:
     """Join the other ranks of this job; returns the group of all of them.
 
@@ -181,6 +239,10 @@ def init(
     `comm` is a communicator of mpi4py whose ranks are to be the world, for programs that use the other ranks for
     something else. All its ranks must call, and no others. Messages use a duplicate, which stays open.
 
+    `thread_level` is requested from MPI, unless that has been started. The default "auto" is "multiple", or the value
+    of MPI4PY_RC_THREAD_LEVEL. With "serialized" or "funneled", for an MPI whose fast transport lacks thread support,
+    asynchronous calls make progress only while this rank waits, and stalls are not reported.
+
     A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. Only
     the first call can set these arguments: a later call with other ones raises SettingsError.
 
@@ -195,6 +257,7 @@ def init(
         "stall_seconds": stall_seconds,
         "stall_action": stall_action,
         "device_path": device_path,
+        "thread_level": thread_level,
     }
     given = {name: value for name, value in asked.items() if value is not None}
     settings = {**_DEFAULTS, **given}
@@ -204,14 +267,20 @@ def init(
             f'init: stall_action="{action}" and stall_seconds={seconds}: the action must be "report" or "stop", and '
             "the seconds at least 0"
         )
+    if settings["thread_level"] not in get_args(ThreadLevel):
+        raise SettingsError(
+            f"init(thread_level={thread_level!r}): it must be one of {', '.join(get_args(ThreadLevel))}"
+        )
     if comm is not None:
         from hpctrain.comm.mpi import intracommunicator
 
         comm = intracommunicator(comm)
     if joined() is not None:
         return _HERE[0].again(comm, given)
-    world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm)
+    world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm, settings["thread_level"])
     _HERE[:] = [_Joined(world.group, world.comm, settings)]
+    for note in notes_on_override():  # else a forgotten variable would make copies of a script without a word
+        print(f"hpctrain: {note}", file=sys.stderr)
     world.watchdog.record_to_temporary_file()
     world.watchdog.watch_peers(world.group.node_comm, partial(end_for_lost_rank, comm=world.comm))
     stop = partial(end_world, comm=world.comm, log=None)

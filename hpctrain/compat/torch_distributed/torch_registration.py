@@ -17,7 +17,7 @@ from hpctrain.compat.torch_distributed.torch_process_group import HpctrainProces
 from hpctrain.compat.torch_distributed.torch_rendezvous import MpiBackend, MpiStore, create, env_rendezvous
 from hpctrain.compat.torch_distributed.torch_work import BackgroundWork
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.environment import detect_launcher, set_torchrun_variables
+from hpctrain.launch.environment import correct_slurm_variables, detect_launcher, set_torchrun_variables
 
 OLDEST, NEWEST = (2, 10), (2, 14)
 """The supported versions of torch, which were tested. In 2.6 a functional collective never returns."""
@@ -37,7 +37,9 @@ def register() -> None:
     keep_works_of_join()
     for called in (HpctrainProcessGroup, BackgroundWork):
         keep_from_compiler(called)
-    set_torchrun_variables(detect_launcher())
+    launcher = detect_launcher()
+    set_torchrun_variables(launcher)
+    correct_slurm_variables(launcher)
 
 
 def keep_from_compiler(methods_of: type) -> None:

@@ -14,11 +14,11 @@ import torch
 from torch._C._autograd import _profiler_enabled
 from torch.distributed import DistBackendError, Work
 
-from hpctrain.comm.background import BackgroundWorker, Task
+from hpctrain.comm.background import HOW_TO_GET_THREADS, BackgroundWorker, Task, limited_thread_level
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin, name_callbacks
 from hpctrain.compat.torch_distributed.torch_operands import Operand
-from hpctrain.errors import CommunicationError
+from hpctrain.errors import CommunicationError, EnvironmentProblem
 
 _MOST_CALLBACKS = 10_000  # maximum number of threads: a callback may wait for another one, which needs its own thread
 
@@ -32,6 +32,12 @@ class Background:
     """
 
     def __init__(self) -> None:
+        """Raises EnvironmentProblem if MPI allows no threads: only a thread can complete torch's futures."""
+        if level := limited_thread_level():
+            raise EnvironmentProblem(
+                f'the backend hpctrain of torch.distributed needs the thread level "multiple", and MPI runs with '
+                f'"{level}": {HOW_TO_GET_THREADS}'
+            )
         self.worker = BackgroundWorker(seconds_to_yield=2e-4)
         self.callbacks = ThreadPoolExecutor(_MOST_CALLBACKS, "hpctrain callbacks")
         # for each open process group, a function that starts to leave it

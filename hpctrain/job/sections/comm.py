@@ -46,6 +46,12 @@ class Comm(Section):
     stall_action: Literal["report", "stop"] = Field(
         "report", description="after such a report: continue to wait, or end all ranks with exit code 1"
     )
+    thread_level: Literal["auto", "multiple", "serialized", "funneled"] = Field(
+        "auto",
+        description="thread level to request from MPI; below multiple, for an MPI whose fast transport lacks thread "
+        "support, communication does not overlap computation and stalls are not reported; auto: multiple, or the "
+        "environment variable MPI4PY_RC_THREAD_LEVEL",
+    )
     verify_every: int = Field(
         0,
         ge=0,

@@ -15,7 +15,7 @@ from pathlib import Path
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
 from hpctrain.launch.cores import cores_of_node
-from hpctrain.launch.environment import allocated_cores
+from hpctrain.launch.environment import allocated_cores, for_launcher
 from hpctrain.printable import shell_line
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
@@ -80,6 +80,7 @@ def launch(command: str, log: Path) -> int:
         # In a separate session, so that Ctrl-C reaches only this process, which forwards it once.
         process = subprocess.Popen(
             ["/bin/sh", "-c", f"trap : TERM\n{command}"],  # a shell that waits for the launcher's end
+            env=for_launcher(),
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=subprocess.STDOUT,

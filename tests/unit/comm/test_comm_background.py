@@ -8,6 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import cast
@@ -195,10 +196,31 @@ def test_steps_get_what_their_transfer_raises() -> None:
     assert Task(steps()).wait() == "seen: rank 1 has ended"
 
 
-def test_mpi_for_one_thread_is_refused(worker: BackgroundWorker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program may have started MPI for itself."""
-    answers = {"Is_initialized": lambda: True, "Is_finalized": lambda: False, "Query_thread": lambda: 1}
-    mpi = SimpleNamespace(MPI=SimpleNamespace(THREAD_MULTIPLE=3, **answers))
-    monkeypatch.setitem(sys.modules, "hpctrain.comm.mpi", mpi)
-    with pytest.raises(CommunicationError, match="needs MPI_THREAD_MULTIPLE"):
-        worker.start(until())
+@pytest.mark.parametrize("level", ["serialized", "funneled"])
+def test_without_threads_any_wait_runs_the_tasks(
+    worker: BackgroundWorker, monkeypatch: pytest.MonkeyPatch, level: str
+) -> None:
+    monkeypatch.setitem(sys.modules, "hpctrain.comm.mpi", SimpleNamespace(thread_level=lambda: level))
+    ran_in: list[threading.Thread] = []
+
+    def first() -> Steps[None]:
+        yield Condition(lambda: True)
+        ran_in.append(threading.current_thread())
+
+    def second() -> Steps[None]:
+        yield Condition(lambda: bool(ran_in))
+
+    worker.start(first())
+    worker.start(second()).wait(60)
+    assert ran_in == [threading.current_thread()]
+
+
+def test_at_the_level_funneled_other_threads_are_refused(
+    worker: BackgroundWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "hpctrain.comm.mpi", SimpleNamespace(thread_level=lambda: "funneled"))
+    with (
+        ThreadPoolExecutor() as other,
+        pytest.raises(CommunicationError, match='level is "funneled": use "serialized"'),
+    ):
+        other.submit(worker.start, until()).result()

@@ -16,7 +16,7 @@ NODE = Host("node1", "Fast CPU", 4, 2**34, 2**33, (), {"eth0": 25000})
 GPUS = ("NVIDIA H100", "NVIDIA H100")
 ALONE = Diagnostics(
     launcher=Launcher("none", 0, 1, 0, 1),
-    preparation=PreparedEnvironment(4, threads_chosen=False, notes=()),
+    preparation=PreparedEnvironment(4, threads_chosen=False),
     variables={"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"},
     packages={"numpy": "2.4", "torch": "2.13.0", "mpi4py": "4.1.2"},
     mpi=FoundMpi("Open MPI 5.0.11", "/lib/libmpi.so.40", gpu_aware=False),
@@ -26,7 +26,7 @@ ALONE = Diagnostics(
 
 
 def launched(size: int, hosts: tuple[Host, ...], name: str = "mpirun (Open MPI)", **changes: Any) -> Diagnostics:
-    preparation = PreparedEnvironment(1, threads_chosen=False, notes=())
+    preparation = PreparedEnvironment(1, threads_chosen=False)
     return replace(
         ALONE, **{"launcher": Launcher(name, 0, size, 0, 1), "hosts": hosts, "preparation": preparation} | changes
     )
@@ -53,12 +53,23 @@ def test_nothing_is_wrong_with_ranks_on_two_nodes() -> None:
 
 NO_MPI = FoundMpi(error="cannot load MPI library")
 NO_MPI4PY = {"numpy": "2.4", "torch": "2.13.0"}
-CHOSEN = PreparedEnvironment(4, threads_chosen=True, notes=())
+TCP = replace(ALONE.mpi, transport="ob1 (tcp)")
+CHOSEN = PreparedEnvironment(4, threads_chosen=True)
 
 
 @pytest.mark.parametrize(
     ("found", "name", "status", "words"),
     [
+        (replace(ALONE, mpi=TCP), "transport", Status.OK, "ob1 (tcp); the site's MPI"),
+        (replace(ALONE, mpi=TCP, has_fabric=True), "transport", Status.WARNING, "Only TCP, although"),
+        (
+            replace(ALONE, mpi=replace(TCP, transport_without_threads="ucx")),
+            "transport",
+            Status.WARNING,
+            "ucx lacks thread support: to use it, set comm.thread_level=serialized",
+        ),
+        (replace(ALONE, mpi=replace(TCP, thread_level="funneled")), "thread level", Status.WARNING, "funneled: "),
+        (launched(1, (NODE,), "srun", packages=NO_MPI4PY, mpi=NO_MPI), "launcher", Status.OK, "without MPI"),
         (replace(ALONE, packages=NO_MPI4PY), "mpi", Status.WARNING, "mpi4py is not installed"),
         (launched(2, (NODE,), packages=NO_MPI4PY, mpi=NO_MPI), "mpi", Status.PROBLEM, "mpi4py is not installed"),
         (launched(2, (NODE,), mpi=NO_MPI), "launcher", Status.PROBLEM, "without MPI its processes cannot connect"),

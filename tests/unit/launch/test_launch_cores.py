@@ -13,6 +13,7 @@ from hpctrain.launch.cores import (
     RunQueue,
     cores_of_node,
     cpu_quota,
+    notes_on_cores,
     set_threads,
     share_of_cores,
     throttled_seconds,
@@ -130,3 +131,24 @@ def test_set_threads_reaches_the_loaded_libraries() -> None:
         assert {pool["num_threads"] for pool in threadpool_info()} <= {1}
     finally:
         set_threads(max([1, *before.values()]))
+
+
+@pytest.mark.parametrize(
+    ("ranks", "own", "threads", "notes"),
+    [
+        (4, 1, 1, []),
+        (8, 4, 1, ["8 ranks share 4 cores: ranks yield while they wait, 1 thread each"]),
+        (2, 4, 3, ["2 ranks with 3 threads each need more than the 4 cores of the node, and slow each other down"]),
+        (
+            2,
+            1,
+            2,
+            [
+                "a rank has 2 threads, and its launcher lets it run on 1 core: use mpirun --bind-to none, or srun "
+                "--cpus-per-task=2"
+            ],
+        ),
+    ],
+)
+def test_notes_on_four_cores(ranks: int, own: int, threads: int, notes: list[str]) -> None:
+    assert notes_on_cores(ranks, 4, own, threads) == notes

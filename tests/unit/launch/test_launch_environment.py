@@ -2,11 +2,16 @@ from __future__ import annotations
 
 import pytest
 
+from hpctrain.errors import SettingsError
 from hpctrain.launch import environment
+from hpctrain.launch.ancestors import Ancestor
 from hpctrain.launch.environment import (
     Launcher,
     allocated_cores,
+    correct_slurm_variables,
     detect_launcher,
+    for_launcher,
+    notes_on_override,
     prepare,
     prepare_mlflow,
     recorded,
@@ -14,7 +19,6 @@ from hpctrain.launch.environment import (
     set_torchrun_variables,
     without_launcher,
 )
-from hpctrain.layout.segments import SEGMENT_BYTES
 
 # What each launcher sets, as recorded (those variables that say something about ranks, and those that mislead).
 OPEN_MPI = {
@@ -53,6 +57,14 @@ SRUN_PMI2 = {**SRUN, "SLURM_MPI_TYPE": "pmi2", "PMI_JOBID": "1.1", "PMI_RANK": "
 SRUN_PMIX = {**SRUN, "SLURM_MPI_TYPE": "pmix", "PMIX_NAMESPACE": "slurm.pmix.1.2", "PMIX_RANK": "3"}
 # Inside an allocation MPICH's mpiexec starts one proxy a node with srun, and the ranks inherit that step.
 HYDRA_IN_SLURM = {**SRUN, **HYDRA, "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_TASKS_PER_NODE": "1"}
+ONE_TASK = {**BATCH_SCRIPT, "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "1", "SLURM_STEP_TASKS_PER_NODE": "1"}
+INTERACTIVE_STEP = {**ONE_TASK, "SLURM_STEP_ID": "4294967290", "SLURM_PTY_PORT": "35407"}
+PTY = {**ONE_TASK, "SLURM_STEP_NUM_TASKS": "4", "SLURM_STEP_TASKS_PER_NODE": "4", "SLURM_PTY_PORT": "35407"}
+# From the sources of Slurm's plugin cray_shasta, and the header of PALS.
+CRAY_SHASTA = {"PALS_APID": "4294967297", "PALS_RANKID": "3", "PALS_LOCAL_RANKID": "1", "PALS_NODEID": "1"}
+PALS = {"PALS_RANKID": "5", "PMI_RANK": "5", "PMI_SIZE": "8", "PALS_LOCAL_RANKID": "1", "PALS_LOCAL_SIZE": "4"}
+TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "none"}
+ALONE = Launcher("none", 0, 1, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -68,6 +80,21 @@ HYDRA_IN_SLURM = {**SRUN, **HYDRA, "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": 
         (HYDRA_IN_SLURM, Launcher("mpiexec (Hydra)", 2, 3, 1, 2)),
         (BATCH_SCRIPT, Launcher("none", 0, 1, 0, 1)),
         (SALLOC, Launcher("none", 0, 1, 0, 1)),
+        (INTERACTIVE_STEP, ALONE),
+        ({**INTERACTIVE_STEP, "PMI_RANK": "0", "PMI_SIZE": "1"}, ALONE),
+        ({**INTERACTIVE_STEP, **OPEN_MPI}, Launcher("mpirun (Open MPI)", 2, 3, 1, 2)),
+        ({**INTERACTIVE_STEP, **PALS}, Launcher("mpiexec (PALS)", 5, 8, 1, 4)),
+        ({**INTERACTIVE_STEP, **TORCHRUN}, Launcher("torchrun", 1, 2, 1, 2)),
+        ({**ONE_TASK, "PMI_RANK": "1", "PMI_SIZE": "2"}, Launcher("PMI", 1, 2, None, None)),
+        ({**ONE_TASK, "PMIX_RANK": "5", "PMIX_NAMESPACE": "prte@2"}, Launcher("PMIx", 5, None, None, None)),
+        ({**ONE_TASK, **TORCHRUN}, Launcher("torchrun", 1, 2, 1, 2)),
+        ({**ONE_TASK, "SLURM_HET_SIZE": "2"}, Launcher("srun", 0, None, 0, 1)),
+        ({**SRUN, **CRAY_SHASTA}, Launcher("srun", 3, 4, 1, 2)),
+        ({**SRUN, **CRAY_SHASTA, "PMI_RANK": "3", "PMI_SIZE": "4"}, Launcher("srun", 3, 4, 1, 2)),
+        ({**CRAY_SHASTA, **HYDRA_IN_SLURM}, Launcher("mpiexec (Hydra)", 2, 3, 1, 2)),
+        ({**SRUN, **CRAY_SHASTA, **OPEN_MPI}, Launcher("mpirun (Open MPI)", 2, 3, 1, 2)),
+        ({**BATCH_SCRIPT, **PALS}, Launcher("mpiexec (PALS)", 5, 8, 1, 4)),
+        ({**CRAY_SHASTA, "FLUX_TASK_RANK": "3", "FLUX_JOB_SIZE": "8"}, Launcher("flux", 3, 8, None, None)),
         ({"PMIX_RANK": "5", "PMIX_NAMESPACE": "x"}, Launcher("PMIx", 5, None, None, None)),
         ({"PMI_RANK": "1", "PMI_SIZE": "2"}, Launcher("PMI", 1, 2, None, None)),
         (
@@ -101,6 +128,46 @@ def test_discover(environ: dict[str, str], launcher: Launcher) -> None:
     assert detect_launcher(environ).launched == (launcher.name != "none")
 
 
+@pytest.mark.parametrize("in_shell", [True, False])
+def test_a_step_with_a_terminal_is_a_shell_or_a_job(monkeypatch: pytest.MonkeyPatch, in_shell: bool) -> None:
+    monkeypatch.setattr(environment, "ancestors", lambda: [Ancestor(9, 9, False), Ancestor(8, 8, in_shell)])
+    assert detect_launcher(PTY) == (ALONE if in_shell else Launcher("srun", 0, 4, 0, 4))
+    assert detect_launcher({**PTY, **OPEN_MPI}).size == 3
+
+
+def test_one_task_needs_no_mpi() -> None:
+    assert [detect_launcher(environ).needs_mpi for environ in (ONE_TASK, SRUN, {})] == [False, True, False]
+
+
+def test_the_override() -> None:
+    separate = {**SRUN, "HPCTRAIN_LAUNCHER": "none"}
+    assert detect_launcher(separate) == ALONE
+    assert "a world of one, although srun has started several" in notes_on_override(separate)[0]
+    assert for_launcher(separate) == SRUN
+    local = {"HPCTRAIN_LOCAL_RANK": "1", "HPCTRAIN_LOCAL_SIZE": "2"}
+    assert detect_launcher(separate | local) == Launcher("local", 1, 2, 1, 2)
+    assert detect_launcher({**SRUN, "HPCTRAIN_LAUNCHER": "mpi"}) == detect_launcher(SRUN)
+    assert all(detect_launcher({**environ, "HPCTRAIN_LAUNCHER": "mpi"}).needs_mpi for environ in ({}, ONE_TASK))
+    with pytest.raises(SettingsError, match=r"HPCTRAIN_LAUNCHER='no': it must be"):
+        notes_on_override({"HPCTRAIN_LAUNCHER": "no"})
+
+
+@pytest.mark.parametrize(("host", "node"), [("n10.cluster", "2"), ("unlisted", "1")])
+def test_slurms_variables_describe_a_rank_of_mpirun(monkeypatch: pytest.MonkeyPatch, host: str, node: str) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    environ = {**BATCH_SCRIPT, "SLURM_JOB_NODELIST": "n[08-11]", "SLURM_NNODES": "4"}
+    correct_slurm_variables(Launcher("mpirun (Open MPI)", 3, 6, 1, 2), environ)
+    names = ("PROCID", "NTASKS", "LOCALID", "NTASKS_PER_NODE", "NODEID", "NNODES")
+    assert [environ[f"SLURM_{name}"] for name in names] == ["3", "6", "1", "2", node, "3"]
+
+
+@pytest.mark.parametrize("before", [SRUN, BATCH_SCRIPT, OPEN_MPI, {**ONE_TASK, **TORCHRUN}])
+def test_otherwise_slurms_variables_stay(before: dict[str, str]) -> None:
+    environ = dict(before)
+    correct_slurm_variables(detect_launcher(environ), environ)
+    assert environ == before
+
+
 def test_ranks_are_told_as_torchrun_tells_them() -> None:
     environ = {"LOCAL_RANK": "7"}
     set_torchrun_variables(detect_launcher(SRUN), environ)
@@ -124,15 +191,8 @@ def test_srun_says_how_many_tasks_each_node_has(tasks: str, by_node: list[int]) 
 @pytest.fixture
 def cores(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node of 4 cores, all of which this process may use."""
-    monkeypatch.setattr(environment, "cores_of_node", lambda: 4)
+    monkeypatch.setattr(environment, "cores_of_node", lambda variable: 4)
     monkeypatch.setattr(environment, "usable_cores", lambda: frozenset(range(4)))
-
-
-LONG_MESSAGES = {
-    "OMPI_MCA_btl_tcp_eager_limit": "655360",
-    "OMPI_MCA_btl_tcp_rndv_eager_limit": "655360",
-    "OMPI_MCA_btl_tcp_max_send_size": "655360",
-}
 
 
 def mpirun(size: int, local_size: int | None) -> Launcher:
@@ -141,68 +201,29 @@ def mpirun(size: int, local_size: int | None) -> Launcher:
 
 @pytest.mark.usefixtures("cores")
 @pytest.mark.parametrize(
-    ("launcher", "variables", "notes"),
+    ("launcher", "threads", "crowded"),
     [
-        (detect_launcher({}), {"OMPI_MCA_btl": "^ofi", "OMP_NUM_THREADS": "4"}, ()),
-        (mpirun(2, 2), {"OMPI_MCA_btl": "^ofi", "OMP_NUM_THREADS": "2"}, ()),
-        (mpirun(3, 3), {"OMPI_MCA_btl": "^ofi", "OMP_NUM_THREADS": "1"}, ()),
-        (mpirun(8, 4), {**LONG_MESSAGES, "OMP_NUM_THREADS": "1"}, ()),
-        (mpirun(8, None), {**LONG_MESSAGES, "OMP_NUM_THREADS": "4"}, ()),
-        (
-            mpirun(8, 8),
-            {
-                "OMPI_MCA_btl": "^ofi",
-                "OMPI_MCA_mpi_yield_when_idle": "1",
-                "I_MPI_THREAD_YIELD": "3",
-                "I_MPI_THREAD_SLEEP": "0",
-                "OMP_NUM_THREADS": "1",
-            },
-            ("8 ranks share 4 cores: ranks yield while they wait, 1 thread each",),
-        ),
+        (ALONE, 4, False),
+        (mpirun(2, 2), 2, False),
+        (mpirun(3, 3), 1, False),
+        (mpirun(8, 4), 1, False),
+        (mpirun(8, None), 4, False),
+        (mpirun(8, 8), 1, True),
     ],
 )
-def test_prepare(launcher: Launcher, variables: dict[str, str], notes: tuple[str, ...]) -> None:
+def test_prepare(launcher: Launcher, threads: int, crowded: bool) -> None:
     environ: dict[str, str] = {}
     done = prepare(launcher, environ=environ)
-    threads = variables["OMP_NUM_THREADS"]
-    assert environ == {
-        "OMPI_MCA_osc": "^ucx",
-        "OPENBLAS_NUM_THREADS": threads,
-        "MKL_NUM_THREADS": threads,
-        **variables,
-    }
-    assert (done.threads, done.threads_chosen, done.notes) == (int(threads), False, notes)
-
-
-@pytest.mark.usefixtures("cores")
-@pytest.mark.parametrize("name", LONG_MESSAGES)
-def test_limits_of_open_mpi_hang_together(name: str) -> None:
-    """A user's limit is not mixed with others that were made for another one."""
-    environ = {name: "100000"}
-    prepare(mpirun(8, 4), environ=environ)
-    assert environ.keys() & LONG_MESSAGES.keys() == {name}
-
-
-def test_a_segment_leaves_without_being_announced() -> None:
-    header_bytes = 256  # generously
-    assert all(SEGMENT_BYTES + header_bytes <= int(limit) for limit in LONG_MESSAGES.values())
+    assert environ == dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+    assert (done.threads, done.threads_chosen, done.crowded) == (threads, False, crowded)
 
 
 @pytest.mark.usefixtures("cores")
 def test_what_the_user_has_set_stays() -> None:
-    environ = {
-        "OMPI_MCA_osc": "rdma",
-        "OMPI_MCA_btl": "self,tcp",
-        "OMPI_MCA_mpi_yield_when_idle": "0",
-        "OMP_NUM_THREADS": "3,2",
-        "MKL_NUM_THREADS": "1",
-    }
-    before = dict(environ)
+    environ = {"OMP_NUM_THREADS": "3,2", "MKL_NUM_THREADS": "1"}
     done = prepare(mpirun(8, 8), environ=environ)
-    assert {name: environ[name] for name in before} == before
-    assert environ["OPENBLAS_NUM_THREADS"] == "3"
+    assert environ == {"OMP_NUM_THREADS": "3,2", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "3"}
     assert (done.threads, done.threads_chosen) == (3, True)
-    assert done.notes == ("8 ranks share 4 cores: ranks yield while they wait, 3 threads each",)
 
 
 @pytest.mark.usefixtures("cores")
@@ -211,23 +232,12 @@ def test_the_setting_is_stronger_than_the_variable() -> None:
     done = prepare(mpirun(2, 2), threads=3, environ=environ)
     assert environ["OMP_NUM_THREADS"] == environ["MKL_NUM_THREADS"] == "3"
     assert (done.threads, done.threads_chosen) == (3, True)
-    assert done.notes == (
-        "2 ranks with 3 threads each need more than the 4 cores of the node, and slow each other down",
-    )
 
 
 def test_a_bound_rank_uses_its_own_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "cores_of_node", lambda: 8)
+    monkeypatch.setattr(environment, "cores_of_node", lambda variable: 8)
     monkeypatch.setattr(environment, "usable_cores", lambda: frozenset({5}))
-    done = prepare(mpirun(2, 2), environ={})
-    assert done.threads == 1
-    assert done.notes == ("mpirun binds each rank to 1 of 4 cores: use them all with mpirun --bind-to none",)
-    assert prepare(detect_launcher(SRUN), environ={}).notes == ()  # the others may be those of other jobs
-    assert prepare(mpirun(8, 8), environ={}).notes == ()
-    assert prepare(mpirun(2, 2), threads=2, environ={}).notes == (
-        "a rank has 2 threads, and its launcher lets it run on 1 core: use mpirun --bind-to none, or srun "
-        "--cpus-per-task=2",
-    )
+    assert prepare(mpirun(2, 2), environ={}).threads == 1
 
 
 @pytest.mark.parametrize(
