@@ -31,7 +31,7 @@ from hpctrain.comm.backoff import Backoff, idle  # noqa: E402
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce, bytes_of, flush_output  # noqa: E402
 from hpctrain.comm.operation import Op  # noqa: E402
 from hpctrain.comm.shared_memory import shared_segments  # noqa: E402
-from hpctrain.errors import CommunicationError, SettingsError  # noqa: E402
+from hpctrain.errors import CommunicationError, EnvironmentProblem, SettingsError  # noqa: E402
 
 T = TypeVar("T")
 
@@ -289,6 +289,27 @@ class MpiCollectives:
             self._comm.Bcast(piece, root)
 
 
+class MpiCollectivesWithoutThreads(MpiCollectives):
+    """Implements `NativeCollectives` where no thread runs background tasks, which other ranks may wait for first.
+
+    A blocking call of MPI would stop them, so ranks meet before it, in a wait that runs them.
+    """
+
+    def all_reduce(self, buffer: Buffer, op: Op) -> None:
+        """MPI_Ibarrier and MPI_Allreduce."""
+        _meet(self._comm)
+        super().all_reduce(buffer, op)
+
+    def prepared(self, num_bytes: int, dtype: np.dtype[Any], op: Op) -> PreparedAllReduce:
+        """The same as `all_reduce`."""
+        return PreparedAllReduce(lambda buffer: self.all_reduce(buffer, op))
+
+    def broadcast(self, buffer: Buffer, root: int) -> None:
+        """MPI_Ibarrier and MPI_Bcast."""
+        _meet(self._comm)
+        super().broadcast(buffer, root)
+
+
 class MpiWindow:
     """Implements `Window` by passive-target one-sided operations, each complete at its target when the call returns.
 
@@ -299,7 +320,14 @@ class MpiWindow:
     def __init__(self, comm: MPI.Intracomm, num_bytes: int) -> None:
         """All ranks."""
         _meet(comm)
-        self._window = MPI.Win.Allocate(_HEAD_BYTES + num_bytes, 1, comm=comm)
+        try:
+            self._window = MPI.Win.Allocate(_HEAD_BYTES + num_bytes, 1, comm=comm)
+        except MPI.Exception as error:
+            raise EnvironmentProblem(
+                f"{library()} cannot make a window of {num_bytes} bytes for one-sided communication ({error}). Its "
+                "settings may allow none between nodes; with Open MPI try OMPI_MCA_osc=ucx,sm, or in version 4 "
+                "OMPI_MCA_osc=pt2pt,sm with comm.thread_level=serialized"
+            ) from None
         with self._locked(comm.rank, MPI.LOCK_EXCLUSIVE):
             np.frombuffer(cast(Any, self._window.tomemory()), np.uint8).fill(0)
         _meet(comm)
@@ -369,7 +397,7 @@ class MpiCommunicator:
         self.size = comm.size
         self.library = library()
         self.largest_tag = cast(int, MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
-        self.native = MpiCollectives(comm)
+        self.native = MpiCollectives(comm) if thread_level() == "multiple" else MpiCollectivesWithoutThreads(comm)
 
     def send(self, buffer: Buffer, dest: int, tag: int = 0) -> None:
         """MPI_Isend."""

@@ -71,7 +71,8 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
             world = join()
         else:
             comm = job.comm
-            world = join(_threads(job), comm.tuning_file, comm.device_path, comm.stall_seconds, comm.stall_action)
+            stalls = comm.stall_seconds, comm.stall_action
+            world = join(_threads(job), comm.tuning_file, comm.device_path, *stalls, thread_level=comm.thread_level)
     except HpctrainError as error:
         return _refuse(error, launcher.rank == 0)
     # A job file may exist on some nodes only: then all ranks refuse it, so that none waits.

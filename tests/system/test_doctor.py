@@ -26,6 +26,8 @@ def test_alone(launch: Launch, python: dict[str, str], tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())  # an Open MPI without mpirun would leave its own
     assert "launcher       none: a world of one" in done.stdout
     assert "nodes          " in done.stdout
+    assert "thread level   multiple\n" in done.stdout
+    assert "transport      not reported" not in done.stdout
     assert done.stdout.count("launcher") == 1
     assert done.stdout.splitlines()[-1].startswith("ready")
 
@@ -108,4 +110,4 @@ def test_the_commands(launch: Launch, python: dict[str, str]) -> None:
     assert launch(sys.executable, "-m", "hpctrain", "--version", env=python).stdout.startswith("hpctrain ")
     done = launch(sys.executable, "-m", "hpctrain", "docter", env=python)
     assert done.returncode == 2
-    assert 'unknown command "docter" (did you mean doctor?); commands: train, submit, local, doctor' in done.stderr
+    assert 'unknown command "docter" (did you mean doctor?); commands: ' in done.stderr

@@ -26,7 +26,7 @@ world = hpctrain.init(thread_level="funneled")
 from mpi4py import MPI
 assert MPI.Query_thread() == MPI.THREAD_FUNNELED
 long, short = np.ones(2**20), np.ones(3)
-request = world.all_reduce_async(long, algorithm="ring")
+request = world.all_reduce_async(long)
 if world.rank == 1:
     request.wait()
 assert (world.all_reduce(short, algorithm="native") == 2).all() and (request.wait() == 2).all()
