@@ -117,6 +117,7 @@ def renamed_arguments(**new_names: str) -> Callable[[Function], Function]:
                 keywords[new_names[old]] = keywords.pop(old)  # wins, because `dataclasses.replace` passes both
             return function(*arguments, **keywords)
 
+        vars(call)["new_names"] = new_names
         if not isinstance(target, type):
             return call
         cast(Any, target).__init__ = call

@@ -17,7 +17,7 @@ _LEVELS = 4  # a project's folder is three above runs/<job>/<stamp>, and four ab
 def with_present_paths(record: JobRecord) -> JobRecord:
     """The record, with the paths at which its files are now; unchanged for a file that is not found."""
     run_dir = record.path.parent.resolve()
-    roots = [*_moved_root(record, run_dir), Path.cwd(), *map(Path, filter(None, [record.working_directory]))]
+    roots = [*moved_root(record), Path.cwd(), *map(Path, filter(None, [record.working_directory]))]
     found = {
         name: present_path(path, run_dir, roots)
         for name in PATH_SETTINGS
@@ -43,8 +43,9 @@ def present_path(path: str, folder: Path, roots: list[Path]) -> str:
     return path
 
 
-def _moved_root(record: JobRecord, run_dir: Path) -> list[Path]:
+def moved_root(record: JobRecord) -> list[Path]:
     """The working directory of the run, if it has moved with the run directory."""
+    run_dir = record.path.parent.resolve()
     recorded = Path(str(record.settings.get("run.dir", "")))
     if recorded.is_absolute() and record.working_directory and recorded.is_relative_to(record.working_directory):
         recorded = recorded.relative_to(record.working_directory)

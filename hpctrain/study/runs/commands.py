@@ -6,11 +6,11 @@ import shlex
 import signal
 import sys
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, chdir
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted, SettingsError
+from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
 from hpctrain.job.load import load_job
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
@@ -19,11 +19,12 @@ from hpctrain.printable import say, shell_line
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect
+from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing
 from hpctrain.study.runs.slurm_jobs import base_batch, jobs_of, keep_nodes, launcher_of, submit
-from hpctrain.study.runs.study_plan import StudyPlan, check_same_study, keep_plan, make_plan, read_plan
+from hpctrain.study.runs.study_plan import StudyPlan, keep_plan, make_plan, read_plan
 from hpctrain.study.runs.texts import forecast_text, grade_text
 
 _STOPPING = (signal.SIGTERM, signal.SIGUSR1)  # sent by Slurm some time before the limit
@@ -40,13 +41,13 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
         )
     launcher = asked.launcher or find_launcher()
     job = load_job(asked.job or None, asked.overrides)
-    plan = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
-    check_same_study(plan, asked.out)
+    as_asked = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
+    plan = continued(as_asked, asked.out)
     if new.dry_run:
         say("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
         return 0
     with _alone(asked.out):
-        keep_plan(plan, asked.out)
+        keep_plan(as_asked, asked.out)
         return _run(plan, asked.out, start)
 
 
@@ -58,8 +59,8 @@ def submit_new(new: NewStudy) -> int:
     base = base_batch(new.slurm, job, max(new.asked.ranks), new.asked.ranks_per_node, this_python())
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds
-    plan = make_plan(asked, launcher_of(base, new.slurm.site), Path(base.python).name, each_run)
-    check_same_study(plan, asked.out)
+    as_asked = make_plan(asked, launcher_of(base, new.slurm.site), Path(base.python).name, each_run)
+    plan = continued(as_asked, asked.out)
     rows = read_all(plan, asked.out)
     missing = [planned for planned, row in zip(plan.runs, rows, strict=True) if row.status != "completed"]
     jobs = jobs_of(plan, missing, base, new.slurm.site, asked.out)
@@ -67,7 +68,7 @@ def submit_new(new: NewStudy) -> int:
         say("\n".join(job.text() for job in jobs), end="")
         return 0
     with _alone(asked.out):  # released before jobs are submitted, because the first may start immediately and need it
-        keep_plan(plan, asked.out)
+        keep_plan(as_asked, asked.out)
     if not jobs:
         _report(plan, asked.out, plan.forecast)
         return 0
@@ -87,13 +88,14 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
         case "continue":
             if unknown := set(old.ranks) - {planned.ranks for planned in plan.runs}:
                 raise DataError(f"{old.out} has no runs with {', '.join(map(str, sorted(unknown)))} ranks")
-            if Path(plan.folder) != Path.cwd():
-                raise SettingsError(f"{old.out}: paths of the job are relative to {plan.folder}: continue from there")
-            check_same_study(plan, old.out)
-            if job_id := slurm_job_id():
-                keep_nodes(old.out, job_id, say)
-            with _alone(old.out):
-                return _run(plan, old.out, start, old.ranks)
+            plan = as_it_is_here(plan, old.out)
+            out = old.out if Path(plan.folder) == Path.cwd() else old.out.resolve()
+            with chdir(plan.folder):
+                plan = continued(plan, out, plan)
+                if job_id := slurm_job_id():
+                    keep_nodes(out, job_id, say)
+                with _alone(out):
+                    return _run(plan, out, start, old.ranks)
         case "report":
             _report(plan, old.out, asked)
         case "grade":

@@ -47,6 +47,11 @@ def find_launcher(python: Path = Path(sys.executable)) -> str:
     return f"{_OVERSUBSCRIBE} {shlex.quote(mpirun)} --bind-to none -n {{ranks}}"
 
 
+def is_found_launcher(launcher: str) -> bool:
+    """Whether this is the mpirun of `find_launcher`, of any installation."""
+    return launcher.startswith(_OVERSUBSCRIBE)
+
+
 def settings_of_launch(asked: StudyOptions, job: Job, launcher: str) -> Settings:
     """Settings that follow from the launcher: the same number of threads in all worlds, and local ranks without MPI.
 

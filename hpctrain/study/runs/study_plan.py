@@ -25,7 +25,6 @@ from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
-from hpctrain.launch.directory_lock import LOCK
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
@@ -34,8 +33,7 @@ from hpctrain.study.runs.variants import Settings, folder_of, name_of
 from hpctrain.whole_file import write_json
 
 FORMAT = 1
-_STUDY = "study.json"
-_MOST_DIFFERENCES = 5  # shown in the message
+STUDY = "study.json"
 
 
 @dataclass(frozen=True)
@@ -211,15 +209,18 @@ def keep_plan(plan: StudyPlan, out: Path) -> None:
     """Write it into the study's directory. Raises HpctrainError where it cannot be written."""
     runs = [{**asdict(run), "mode": run.mode.value} for run in plan.runs]
     asked = {**asdict(plan.forecast), "modes": [mode.value for mode in plan.forecast.modes]}
-    write_json(out / _STUDY, {"format": FORMAT, **asdict(plan), "forecast": asked, "runs": runs})
+    write_json(out / STUDY, {"format": FORMAT, **asdict(plan), "forecast": asked, "runs": runs})
 
 
 def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
-        content: dict[str, Any] = json.loads((out / _STUDY).read_text(encoding="utf-8"))
-        if content.pop("format") != FORMAT:
-            raise DataError(f"{out / _STUDY} was written by another version of hpctrain: start a new study")
+        content: dict[str, Any] = json.loads((out / STUDY).read_text(encoding="utf-8"))
+        if (version := content.pop("format")) != FORMAT:
+            raise DataError(
+                f"{out / STUDY} has format {version!r}, but this version of hpctrain reads format {FORMAT}: install a "
+                "newer one"
+            )
         asked, runs = content.pop("forecast"), content.pop("runs")
         modes = tuple(Scaling(mode) for mode in asked.pop("modes"))
         return StudyPlan(
@@ -230,57 +231,6 @@ def read_plan(out: Path) -> StudyPlan:
             ),
         )
     except OSError as error:
-        raise DataError(f"{out} does not contain a study (in {Path.cwd()}): {error.strerror}: {_STUDY}") from None
+        raise DataError(f"{out} does not contain a study (in {Path.cwd()}): {error.strerror}: {STUDY}") from None
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise DataError(f"{out / _STUDY} is not a valid study: {error}") from None
-
-
-def check_same_study(plan: StudyPlan, out: Path) -> None:
-    """Check that the directory belongs to this plan, so that the study can continue there.
-
-    Raises SettingsError if it holds another study, or runs with other settings.
-    """
-    if not (out / _STUDY).exists():
-        if out.is_dir() and any(path.name != LOCK for path in out.iterdir()):
-            raise SettingsError(f"{out} contains files, but no study: use an empty or new directory with --out")
-        return
-    there = read_plan(out)
-    differences = [
-        f"{what} is {new!r}, and was {old!r}"
-        for what, new, old in (
-            ("the job", plan.name, there.name),
-            ("--ranks-per-node", plan.ranks_per_node, there.ranks_per_node),
-            ("the launcher", plan.launcher, there.launcher),
-        )
-        if new != old
-    ]
-    differences = differences or next(filter(None, (_differences(plan, run, out) for run in plan.runs)), [])
-    if differences:
-        raise SettingsError(
-            f"{out} contains a study with other settings: {'; '.join(differences[:_MOST_DIFFERENCES])}. Use another "
-            "directory with --out, or the same settings"
-        )
-
-
-def _differences(plan: StudyPlan, planned: PlannedRun, out: Path) -> list[str]:
-    """Differences between the settings of an existing run and those that it would have now.
-
-    With parallel.strategy=auto the run has chosen some itself: all of that section that the study does not set.
-    """
-    try:
-        then: dict[str, dict[str, Any]] = json.loads(planned.run_dir(out).job.read_text(encoding="utf-8"))
-    except (OSError, ValueError):  # it has not started
-        return []
-    if not isinstance(then, dict):
-        return []
-    job = plan.load_job(planned)
-    now = json.loads(job.model_dump_json())
-    if job.parallel.strategy == "auto":
-        given = job.parallel.model_fields_set - {"allow_approximate"}
-        now["parallel"] = {key: value for key, value in now["parallel"].items() if key in given and value != "auto"}
-    return [
-        f"{section}.{key} is {now[section][key]!r}, and was {value!r}"
-        for section, values in then.items()
-        for key, value in values.items()
-        if (section, key) != ("run", "dir") and key in now.get(section, {}) and now[section][key] != value
-    ]
+        raise DataError(f"{out / STUDY} is not a valid study: {error}") from None

@@ -10,9 +10,10 @@ from made_runs import MadeRuns, plan_of
 from hpctrain.errors import DataError, InputError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.study.forecast import Scaling
+from hpctrain.study.runs.continuation import continued
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.run_missing import run_missing
-from hpctrain.study.runs.study_plan import check_same_study, keep_plan, read_plan
+from hpctrain.study.runs.study_plan import keep_plan, read_plan
 
 STRONG, WEAK = Scaling.STRONG, Scaling.WEAK
 
@@ -104,8 +105,8 @@ def test_a_plan_comes_back_as_it_was(tmp_path: Path) -> None:
 def test_what_is_no_study_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="does not contain a study"):
         read_plan(tmp_path)
-    (tmp_path / "study.json").write_text('{"format": 0}')
-    with pytest.raises(DataError, match="another version"):
+    (tmp_path / "study.json").write_text('{"format": 2}')
+    with pytest.raises(DataError, match="has format 2, but this version of hpctrain reads format 1"):
         read_plan(tmp_path)
     (tmp_path / "study.json").write_text('{"format": 1, "forecast": 3, "runs": []}')
     with pytest.raises(DataError, match="is not a valid study"):
@@ -113,22 +114,22 @@ def test_what_is_no_study_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_study_may_grow(tmp_path: Path) -> None:
-    check_same_study(plan_of(tmp_path), tmp_path / "new")
+    continued(plan_of(tmp_path), tmp_path / "new")
     keep_plan(plan_of(tmp_path), tmp_path)
     run_missing(plan_of(tmp_path), tmp_path, MadeRuns(), lambda text: None)
-    check_same_study(plan_of(tmp_path), tmp_path)
-    check_same_study(plan_of(tmp_path, ranks=(1, 8), repeats=5, target="test_loss=1"), tmp_path)
+    continued(plan_of(tmp_path), tmp_path)
+    continued(plan_of(tmp_path, ranks=(1, 8), repeats=5, target="test_loss=1"), tmp_path)
 
 
 def test_a_study_with_other_settings_is_refused_in_words(tmp_path: Path) -> None:
     keep_plan(plan_of(tmp_path), tmp_path)
     run_missing(plan_of(tmp_path), tmp_path, MadeRuns(), lambda text: None)
     with pytest.raises(SettingsError, match=r"optimizer\.lr is 0\.5, and was 0\.005\. Use another directory"):
-        check_same_study(plan_of(tmp_path, overrides=("model.engine=numpy", "optimizer.lr=0.5")), tmp_path)
+        continued(plan_of(tmp_path, overrides=("model.engine=numpy", "optimizer.lr=0.5")), tmp_path)
     with pytest.raises(SettingsError, match="the job is 'other', and was 'digits_cnn'"):
-        check_same_study(plan_of(tmp_path, overrides=("run.name=other",)), tmp_path)
+        continued(plan_of(tmp_path, overrides=("run.name=other",)), tmp_path)
     with pytest.raises(SettingsError, match="--ranks-per-node is 2, and was 0"):
-        check_same_study(plan_of(tmp_path, ranks_per_node=2), tmp_path)
+        continued(plan_of(tmp_path, ranks_per_node=2), tmp_path)
 
 
 def test_a_run_of_an_older_version_lacks_settings(tmp_path: Path) -> None:
@@ -139,7 +140,7 @@ def test_a_run_of_an_older_version_lacks_settings(tmp_path: Path) -> None:
     job = json.loads(path.read_text())
     del job["run"]["trace"]
     path.write_text(json.dumps(job))
-    check_same_study(plan, tmp_path)
+    continued(plan, tmp_path)
 
 
 def test_what_a_run_has_chosen_itself_is_no_other_study(tmp_path: Path) -> None:
@@ -150,12 +151,12 @@ def test_what_a_run_has_chosen_itself_is_no_other_study(tmp_path: Path) -> None:
     path.parent.mkdir(parents=True)
     chosen = load_job(None, [*plan.runs[0].settings, "parallel.strategy=all_reduce", "parallel.shard=optimizer"])
     path.write_text(chosen.model_dump_json())
-    check_same_study(plan, tmp_path)
+    continued(plan, tmp_path)
     with pytest.raises(SettingsError, match=r"parallel\.shard is 'none', and was 'optimizer'"):
-        check_same_study(plan_of(tmp_path, overrides=(*settings, "parallel.shard=none"), repeats=1), tmp_path)
+        continued(plan_of(tmp_path, overrides=(*settings, "parallel.shard=none"), repeats=1), tmp_path)
 
 
 def test_somebody_elses_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
     with pytest.raises(SettingsError, match="contains files, but no study"):
-        check_same_study(plan_of(tmp_path), tmp_path)
+        continued(plan_of(tmp_path), tmp_path)
