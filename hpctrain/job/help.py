@@ -22,7 +22,7 @@ Trains the model described in JOB.toml, or by default a small network on handwri
   python -m hpctrain.train job.toml                 a single rank
   python -m hpctrain.train run.local_ranks=4        on this machine, 4 ranks, without MPI
 
-exit codes: 0 completed, 2 wrong input, 75 stopped on request and resumable, 1 any other failure
+exit codes: 0 completed, 2 wrong input, 75 stopped and resumable, 1 any other failure
 """
 
 _SETTINGS = """\
