@@ -345,6 +345,7 @@ def slurm_job_id(environ: Mapping[str, str] = os.environ) -> str | None:
 
 def sbatch_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """The environment for a new job. Inside another job it lacks that one's variables, which srun takes as options."""
+    environ = for_launcher(environ)
     if slurm_job_id(environ) is None:
         return dict(environ)
     of_job = ("SLURM_", "SLURMD_", "PMI_", "PMIX_RANK", "PMIX_NAMESPACE", "PMIX_SERVER_", "PALS_")
