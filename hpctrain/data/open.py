@@ -159,6 +159,9 @@ def _options(settings: Data, loss: str) -> SourceOptions:
         targets="read" if are_read else "ignored" if settings.labelled else "absent",
         num_inputs=math.prod(settings.shape) if settings.shape else 0,
         netcdf=settings.netcdf,
+        decimal=settings.decimal,
+        encoding=settings.encoding,
+        skip_lines=settings.skip_lines,
     )
 
 
@@ -171,6 +174,7 @@ def _open(settings: Data, ranks: RankGroup, for_images: bool, loss: str) -> list
         features, target = sources[0].columns or (options.features, options.target)
         target = target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
+        test_options = replace(test_options, number_format=sources[0].number_format)
         sources.append(ranks.each(lambda: open_source(settings.source, test_options)))
     for source in sources:
         _check_same(source, ranks)

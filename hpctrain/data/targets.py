@@ -91,7 +91,7 @@ class TargetSurvey:
         if words and all(map(is_formatted_number, words)):
             raise DataError(
                 f'{where}: targets such as "{words[0]}" look like formatted numbers of a spreadsheet: write them '
-                "with a decimal point, without thousands separators and units"
+                "without units and separators of thousands; in a CSV file data.decimal says what a comma means"
             )
         if self.has_reals and words:
             raise DataError(

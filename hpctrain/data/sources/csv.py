@@ -7,26 +7,38 @@ import io
 import re
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.csv_cells import advice, is_missing, is_plain, is_word, number
+from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.sources.csv_content import read_content
-from hpctrain.data.sources.csv_head import find_delimiter, has_names, is_second_header
-from hpctrain.data.sources.csv_index import CsvIndex
-from hpctrain.data.sources.files import Place, existing, left_out_files, num_bytes, parts_below, visible_files
+from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
+from hpctrain.data.sources.csv_index import CsvIndex, without_lines
+from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
+from hpctrain.data.sources.files import (
+    Place,
+    existing,
+    files_found,
+    left_out_files,
+    num_bytes,
+    parts_below,
+    visible_files,
+)
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, no_targets
+from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
-_ROWS_AT_ONCE = 8192
+_CELLS_AT_ONCE = 2**18
+_SHOWN_CHARACTERS = 60
 _HEAD_BYTES = 256 * 2**10
 _HEAD_RECORDS = 200
 _EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
+_SPECIAL = re.compile(r"[^-+.eE0-9]")
 _TARGET_NAMES = ("label", "labels", "target")
 _IN_FOLDERS = re.compile(r"part-.*|.*\.(csv|tsv)(\.\w+)?", re.IGNORECASE)  # names of files; Spark's begin with "part-"
 
@@ -39,34 +51,39 @@ class Csv(Source):
     Attributes:
         names: of all columns.
         has_header: whether the file contains them.
+        encoding: of the file's bytes.
     """
 
     random_access = False
     has_gaps = True
     columns: tuple[tuple[str, ...], str]
+    number_format: NumberFormat
 
     def __init__(self, options: SourceOptions, path: Place) -> None:
         self.name = str(path)
         csv.field_size_limit(sys.maxsize)  # long texts are allowed
-        content, notes = read_content(path)
-        lines = content[:_HEAD_BYTES].tobytes().decode("utf-8", "replace").replace("\r", "").split("\n")
+        content = read_content(path, options.encoding)
+        text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
+        lines = text[:_HEAD_BYTES].tobytes().decode(self.encoding, "replace").replace("\r", "").split("\n")
         excels = _EXCELS_DELIMITER.fullmatch(lines[0])
         self._delimiter = options.delimiter or (excels[1] if excels else find_delimiter(lines[:_HEAD_RECORDS]))
-        self._index = CsvIndex.of(content, self._delimiter, self.name)
+        self._index = CsvIndex.of(text, self._delimiter, self.name, options.skip_lines)
         self._first = int(excels is not None)  # the record that holds sample 0, once the head has been read
         if len(self._index) <= self._first:
-            raise DataError(f"{path} is empty")
-        names, found = self._read_head(options)
-        known = Names(names, "column", path)
-        index = index_names(names)
-        chosen = choose_columns(options, known, choose_target(options, known, self._usual(options, names)), index)
-        self.names, self._places, self.words = names, known.places, chosen.categories
-        self.columns = chosen.features, chosen.target
+            below = f" below line {options.skip_lines:,} (data.skip_lines)" if options.skip_lines else ""
+            raise DataError(f"{path} is empty{below}")
+        self.names, facts = self._read_head(options)
+        head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
+        known, index = Names(self.names, "column", path), index_names(self.names)
+        chosen = choose_columns(options, known, choose_target(options, known, self._usual(options, head)), index)
+        self._places, self.words, self.columns = known.places, chosen.categories, (chosen.features, chosen.target)
         self._features = [known.places[name] for name in chosen.features]
         self._target = known.places.get(chosen.target)
+        self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
         self.input_shape = (len(chosen.features),)
-        facts = [found, *[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
-        self.notes = (*notes, f"{path}: {'; '.join((*facts, *chosen.notes))}")
+        facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
+        facts += [*self._find_number_format(options, head), *chosen.notes]
+        self.notes = (*content.notes, f"{path}: {'; '.join(facts)}")
 
     def __len__(self) -> int:
         return len(self._index) - self._first
@@ -77,19 +94,16 @@ class Csv(Source):
         Raises DataError with the line for a wrong number of values or a word among numbers.
         """
         inputs, targets = np.empty((len(rows), *self.input_shape)), [np.empty(0, np.str_)]
-        for start in range(0, len(rows), _ROWS_AT_ONCE):
-            chunk = rows[start : start + _ROWS_AT_ONCE]
-            records = self._samples(chunk)
-            inputs[start : start + len(chunk)] = self._numbers(chunk, records)
+        for places, records in self._chunks(rows):
+            inputs[places] = self._numbers(rows[places], records)
             if self._target is not None:
-                targets.append(np.array([_target(cells[self._target]) for cells in records]))
+                targets.append(self._targets(rows[places], [cells[self._target] for cells in records]))
         return inputs, no_targets(rows) if self._target is None else np.concatenate(targets)
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
         places = [self._places[name] for name in names]
-        starts = range(0, len(rows), _ROWS_AT_ONCE)
-        records = (cells for start in starts for cells in self._samples(rows[start : start + _ROWS_AT_ONCE]))
+        records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
         words = [_target(cells[place]) for cells in records for place in places]
         return np.array(words, np.str_).reshape(len(rows), len(names))
 
@@ -102,56 +116,80 @@ class Csv(Source):
         """The column."""
         return f'column "{self.columns[1] if position == TARGET else self.columns[0][position]}"'
 
-    def _usual(self, options: SourceOptions, names: Sequence[str]) -> str:
+    def _usual(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> str:
         """The column with the labels if none is requested: by its name, or the last one.
 
         A model without targets takes the last one as an input, unless it has words or is one too many for data.shape.
         """
+        names = self.names
         if named := next((name for name in names if name.casefold() in _TARGET_NAMES), ""):
             return named
         if options.targets == "read" or options.num_inputs == len(names) - len(index_names(names)) - 1 > 0:
             return names[-1]
-        head = self._records(np.arange(self._first, min(self._first + _HEAD_RECORDS, len(self._index))))
-        cells = [cell for cells in head for cell in cells[len(names) - 1 : len(names)] if not is_missing(cell)]
+        cells = [as_plain(cell) for cells in head if not is_missing(cell := cells[len(names) - 1])]
         return names[-1] if cells and all(map(is_word, cells)) else ""
 
-    def _read_head(self, options: SourceOptions) -> tuple[list[str], str]:
+    def _find_number_format(self, options: SourceOptions, head: Sequence[Sequence[str]]) -> list[str]:
+        """Sets the format of numbers from the columns that must have some; returns what the user should know."""
+        if options.decimal:
+            self.number_format = NumberFormat(options.decimal, is_grouped=True)
+            return []
+        places = [*self._features, *([self._target] if self._target is not None and self._has_numeric_target else [])]
+        cells = dict.fromkeys(record[place] for record in head for place in places)
+        found, usual = NumberFormat.shown_by(cells), options.number_format
+        if found is None and self._delimiter != ",":  # the first numbers may all be whole
+            later = self._whole(self._index.containing(",", self._first + len(head), len(head)))
+            found = NumberFormat.shown_by(record[place] for record in later for place in places)
+        if found and usual and found.decimal == usual.decimal and usual.is_grouped:
+            found = usual
+        self.number_format = found or usual or NumberFormat()
+        if self.number_format.decimal == ",":
+            return ["numbers have a decimal comma"]
+        is_open = not (found or usual) and self._delimiter == ";"
+        example = next((cell for cell in cells if "." in cell and is_ambiguous(cell)), "") if is_open else ""
+        return [f'"{example}" is read with a decimal point; if it has thousands, set data.decimal=","'] * bool(example)
+
+    def _read_head(self, options: SourceOptions) -> tuple[list[str], list[str]]:
         """The names of the columns, and a description of their origin.
 
         Sets the first sample and the number of cells.
         """
-        head = self._records(np.arange(self._first, min(self._first + _HEAD_RECORDS, len(self._index))))
+        head = self._records(self._index.head(self._first, _HEAD_RECORDS))
         comments = next((number for number, cells in enumerate(head) if not cells[0].startswith("#")), 0)
         if comments and len(head[comments - 1]) == len(head[comments]):  # numpy.savetxt writes names like this
             comments -= 1
             head[comments][0] = head[comments][0].lstrip("# ")
-        self._first += comments
-        first, below = head[comments], head[comments + 1 :]
-        widths = [len(cells) for cells in below] or [len(first)]
-        self._width = len(first) if len(first) in widths else max(widths, key=widths.count)
-        has_header = self.has_header = self._has_header(options, first, below)
+        head = head[comments:]
+        plain = [[*map(as_plain, cells)] for cells in head]
+        self._width = usual_width(plain)
+        titles = count_titles(plain, self._width)
+        facts = [f"{titles:,} line{'s' * (titles > 1)} above the table skipped ({_shown(head[0][:1])})"] * bool(titles)
+        self._first += comments + titles
+        first, below = head[titles], plain[titles + 1 :]
+        has_header = self.has_header = self._has_header(options, plain[titles], below)
         is_named = has_header and "".join(first[self._width - 1 :]).strip()
         ends_empty = len(below) > 0 and not any(cells[-1].strip() for cells in below if len(cells) == self._width)
         # A separator at the end of each line ends the last value, and does not start another one.
         is_closed = ends_empty and not is_named and self._index.all_end_with(self._delimiter, self._first + has_header)
         count = self._width - is_closed
         if not has_header:
-            return [str(number) for number in range(count)], "no header, columns are called by their numbers from 0"
+            return [*map(str, range(count))], [*facts, "no header, columns are called by their numbers from 0"]
         if len(first) == count - 1:  # R writes row names like this
             first = ["", *first]
         if len(first) not in (count, self._width):
             raise DataError(
                 f"{self._line(self._first)} has {len(first)} names, but the lines below it have {self._width} "
-                "values: remove any title or note above the names"
+                "values: correct it, or skip a title with data.skip_lines"
             )
         if below and is_second_header(below[0], below[1:]):
             raise DataError(
                 f"{self._line(self._first)} ({_shown(first)}) and {self._line(self._first + 1).rpartition(', ')[2]} "
-                f"({_shown(below[0])}) both look like column names: remove one of them"
+                f"({_shown(below[0])}) both look like column names: remove a line of units, or skip the upper one "
+                f"with data.skip_lines={self._index.line(self._first + 1) - 1}"
             )
-        found = f"the names of the columns are in line {self._index.line(self._first):,}"
+        facts.append(f"the names of the columns are in line {self._index.line(self._first):,}")
         self._first += 1
-        return _names(first[:count], self.name), found
+        return _names(first[:count], self.name), facts
 
     def _has_header(self, options: SourceOptions, first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
         """Whether the first record contains names: as set, because it has a requested name, or detected."""
@@ -168,13 +206,24 @@ class Csv(Source):
             )
         return found
 
+    def _whole(self, numbers: np.ndarray) -> list[list[str]]:
+        """Those of some records that have the right number of cells."""
+        return [cells for cells in self._records(numbers) if len(cells) == self._width]
+
+    def _chunks(self, rows: Indices) -> Iterator[tuple[slice, list[list[str]]]]:
+        """The cells of these samples in pieces of bounded size, each with its place in `rows`."""
+        step = max(_CELLS_AT_ONCE // self._width, 1)
+        for start in range(0, len(rows), step):
+            yield slice(start, start + step), self._samples(rows[start : start + step])
+
     def _samples(self, rows: Indices) -> list[list[str]]:
         """The cells of these samples. Raises DataError with the line of one with a different number of cells."""
         records = self._records(rows + self._first)
         for row, cells in zip(rows, records, strict=True):
             if len(cells) != self._width:
                 raise DataError(
-                    f"{self.where(int(row))}: {len(cells)} values, but {self._names_of_columns()} were expected"
+                    f"{self.where(int(row))}: {len(cells)} values, but {self._names_of_columns()} were expected; "
+                    f'correct or remove this line: "{_shown(cells)}"'
                 )
         return records
 
@@ -201,7 +250,7 @@ class Csv(Source):
         raise AssertionError("records that can be read one by one can be read together")
 
     def _parse(self, numbers: np.ndarray) -> list[list[str]]:
-        text = io.StringIO(self._index.text(numbers).decode("utf-8"), newline="\n")
+        text = io.StringIO(self._index.text(numbers).decode(self.encoding), newline="\n")
         reader = csv.reader(text, delimiter=self._delimiter, skipinitialspace=True, strict=True)
         return [cells for cells in reader if cells]
 
@@ -214,21 +263,39 @@ class Csv(Source):
     def _numbers(self, rows: Indices, records: list[list[str]]) -> np.ndarray:
         """The features, (n, columns). Converts the whole chunk at once if every cell is a number, as in most chunks."""
         cells = [record[column] for record in records for column in self._features]
-        if is_plain("".join(cells)):
-            try:
-                return np.fromiter(map(float, cells), np.float64, len(cells)).reshape(len(records), len(self._features))
-            except ValueError:
-                pass
-        values = np.empty(len(cells))
-        for place, cell in enumerate(cells):
-            try:
-                values[place] = number(cell)
-            except ValueError:
-                row, position = divmod(place, len(self._features))
-                raise DataError(
-                    f'{self.where(int(rows[row]), position)}: "{cell}" is not a number; {advice(cell)}'
-                ) from None
+        values = self.number_format.at_once(cells)
+        if values is None:
+            values = np.empty(len(cells))
+            for place, cell in enumerate(cells):
+                try:
+                    values[place] = self.number_format.number(cell)
+                except ValueError:
+                    row, position = divmod(place, len(self._features))
+                    raise self._bad_cell(int(rows[row]), position, cell) from None
         return values.reshape(len(records), len(self._features))
+
+    def _targets(self, rows: Indices, cells: list[str]) -> np.ndarray:
+        """The targets as words; if they are numbers, as Python writes them."""
+        words = [*map(_target, cells)]
+        if self._has_numeric_target and (self.number_format.decimal == "," or _SPECIAL.search("".join(words))):
+            for place, word in enumerate(words):
+                try:
+                    words[place] = self.number_format.plain(word)
+                except ValueError:
+                    raise self._bad_cell(int(rows[place]), TARGET, word) from None
+        return np.array(words)
+
+    def _bad_cell(self, row: int, position: int, cell: str) -> DataError:
+        problem = self.number_format.problem(cell)
+        if not problem and position != TARGET:
+            head = self._whole(self._index.head(self._first, _HEAD_RECORDS))
+            if cell.strip() == self.columns[0][position]:
+                problem = "is the name of the column: remove repeated headers, or keep the files apart in a folder"
+            elif _share_of_numbers(head, self._features[position]) >= 0.5:
+                problem = "is not a number; correct it, or leave it empty and set data.missing"
+            else:
+                problem = "is not a number; remove the column from data.features, or add it to data.categories"
+        return DataError(f'{self.where(row, position)}: "{_short(cell)}" {problem}')
 
 
 class CsvFolder(Source):
@@ -244,7 +311,9 @@ class CsvFolder(Source):
         tables = [path for path in files if _IN_FOLDERS.fullmatch(path.name)]
         chosen = [path for path in tables if num_bytes(path)]
         if not chosen:
-            raise DataError(f"{root} contains no CSV files with any text (*.csv, *.tsv or part-*)")
+            raise DataError(
+                f"{root} contains no CSV files with any text (*.csv, *.tsv or part-*); {files_found(files)}"
+            )
         if named := next((part for path in chosen for part in parts_below(root, path)[:-1] if "=" in part), ""):
             raise DataError(
                 f'{root}: "{named}" is a folder for a value of a column, which is only read with '
@@ -253,8 +322,9 @@ class CsvFolder(Source):
         longest = max(chosen, key=num_bytes)  # shows best whether files have a header
         pattern = Csv(options, longest)
         features, target = self.columns = pattern.columns
-        self.words = pattern.words
+        self.words, self.number_format = pattern.words, pattern.number_format
         same = replace(options, features=features, target=target or options.target, header=pattern.has_header)
+        same = replace(same, number_format=pattern.number_format)
         self._files = [pattern if path is longest else Csv(same, path) for path in chosen]
         for file in self._files:
             if {*file.names} != {*pattern.names}:
@@ -264,7 +334,9 @@ class CsvFolder(Source):
                 )
         self.input_shape = pattern.input_shape
         self._bounds = bounds_of([len(file) for file in self._files])
-        self.notes = (f"{root}: {len(chosen):,} CSV files", *pattern.notes, *left_out_files(root, files, tables))
+        examples = {(file.encoding, file.number_format.decimal): file for file in (*self._files, pattern)}
+        notes = [note for file in examples.values() for note in file.notes]
+        self.notes = (f"{root}: {len(chosen):,} CSV files", *notes, *left_out_files(root, files, tables))
 
     def __len__(self) -> int:
         return int(self._bounds[-1])
@@ -307,8 +379,18 @@ def _names(header: list[str], name: str) -> list[str]:
     return names
 
 
+def _share_of_numbers(records: Sequence[Sequence[str]], place: int) -> float:
+    """The fraction of the values in a column that are numbers; 1 if all are missing."""
+    cells = [cells[place] for cells in records if not is_missing(cells[place])]
+    return sum(is_number(as_plain(cell)) for cell in cells) / len(cells) if cells else 1.0
+
+
 def _shown(cells: Sequence[str]) -> str:
-    return ", ".join(cells[:4]) + (", ..." if len(cells) > 4 else "")
+    return ", ".join(map(_short, cells[:4])) + (", ..." if len(cells) > 4 else "")
+
+
+def _short(cell: str) -> str:
+    return cell if len(cell) <= _SHOWN_CHARACTERS else f"{cell[:_SHOWN_CHARACTERS]}..."
 
 
 def _target(cell: str) -> str:

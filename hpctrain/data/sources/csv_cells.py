@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.targets import is_formatted_number, is_number
+from hpctrain.data.targets import is_number
 from hpctrain.errors import InputError
 
 MISSING = frozenset(
@@ -66,10 +66,3 @@ def is_boolean(cell: str) -> bool:
 def is_word(cell: str) -> bool:
     """Whether a cell is none of the others."""
     return not (is_missing(cell) or is_number(cell) or is_boolean(cell))
-
-
-def advice(cell: str) -> str:
-    """What to do about a word among numbers."""
-    if is_formatted_number(cell):
-        return "write numbers with a decimal point, without thousands separators and units"
-    return "remove the column from data.features, or add it to data.categories"

@@ -1,4 +1,4 @@
-"""The beginning of a CSV file: the delimiter, and whether the first record contains column names."""
+"""The beginning of a CSV file: the delimiter, titles, and whether the first record contains column names."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from hpctrain.data.sources.csv_cells import is_missing, is_word
+from hpctrain.data.sources.csv_numbers import as_plain
 from hpctrain.data.targets import is_number
 
 _DELIMITERS = ",;\t|"
@@ -25,12 +26,51 @@ def find_delimiter(lines: Sequence[str]) -> str:
 
     def score(delimiter: str) -> tuple[float, float, int]:
         records = [cells for cells in csv.reader(lines, delimiter=delimiter, skipinitialspace=True) if cells]
-        (width, frequency), *_ = Counter(map(len, records)).most_common(1) or [(1, 0)]
+        widths = Counter(len(cells) for cells in records if len(cells) > 1)  # a title may have many lines
+        if not widths:
+            return 0, 0, 0
+        ((width, frequency),) = widths.most_common(1)
         cells = [cell for record in records for cell in record]
-        numbers = sum(is_number(cell.replace(",", ".", 1)) for cell in cells)
-        return (0, 0, 0) if width < 2 else (round(frequency / len(records), 1), numbers / len(cells), width)
+        numbers = sum(is_number(as_plain(cell)) for cell in cells)
+        return round(frequency / len(records), 1), numbers / len(cells), width
 
     return max(_DELIMITERS, key=score)
+
+
+def usual_width(records: Sequence[Sequence[str]]) -> int:
+    """The number of cells in the records of the table, among which there may be titles and damaged records."""
+    with_numbers = [cells for cells in records if len(cells) > 1 and any(map(is_number, cells))]
+    counts = Counter(map(len, with_numbers or records))
+    return max(counts, key=lambda width: (counts[width], width == len(records[0]), width))
+
+
+def count_titles(records: Sequence[Sequence[str]], width: int) -> int:
+    """The number of records above a table of this width: a title, notes, names of groups of columns.
+
+    They have a word, and do not fill the columns. If they could be samples with missing values, only a record of names
+    below them shows that they are not.
+    """
+    filled = [sum(bool(cell.strip()) for cell in cells) for cells in records]
+
+    def may_be_title(place: int) -> bool:
+        cells = records[place]
+        is_sparse = len(cells) != width or not cells[-1].strip() or filled[place] <= width // 2
+        return is_sparse and any(map(is_word, cells))
+
+    last = next((place for place in range(len(records)) if not may_be_title(place)), len(records) - 1)
+    fitting = [place for place in range(last + 1) if len(records[place]) in (width, width - 1)]
+    first = max(fitting, key=filled.__getitem__, default=0)
+    if not first:
+        return 0
+    above, below = records[:first], records[first + 1 :]
+    if width > 2 and all(len(cells) == 1 for cells in above):
+        return first
+    has_numbers = any(is_number(cell) for cells in below for cell in cells)
+    if (has_numbers or all(len(cells) != width for cells in above)) and has_names(records[first], below):
+        return first
+    # The names of all columns but the first, as R writes them, have fewer cells than the sample below them.
+    names = records[first - 1]
+    return first - 1 if len(names) == width - 1 and all(map(is_word, names)) else 0
 
 
 def has_names(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | None:

@@ -12,6 +12,8 @@ from hpctrain.data.order import Indices
 from hpctrain.errors import DataError
 
 _BLOCK_BYTES = 4 * 2**20
+_HEAD_BYTES = 2**20
+_LEAST_RECORDS = 20
 _NEWLINE, _RETURN, _QUOTE = b'\n\r"'
 
 
@@ -22,14 +24,16 @@ class CsvIndex:
     Attributes:
         content: (bytes,) uint8, the file, mapped or in memory.
         starts, stops: (records,) int64; record k, including its line end, is `content[starts[k]:stops[k]]`.
+        skipped: lines of the file before `content`.
     """
 
     content: np.ndarray
     starts: np.ndarray
     stops: np.ndarray
+    skipped: int = 0
 
     @classmethod
-    def of(cls, content: np.ndarray, delimiter: str, name: str) -> CsvIndex:
+    def of(cls, content: np.ndarray, delimiter: str, name: str, skipped: int = 0) -> CsvIndex:
         """Index the text of a file. A line break inside quotes (after an odd number of quotes) does not end a record.
 
         If there are quotes that do not enclose whole values (`3" pipe`), Python's csv module finds the ends of records,
@@ -37,14 +41,14 @@ class CsvIndex:
         """
         ends, quotes = _line_ends(content)
         if len(quotes) and not _are_around_values(content, quotes, delimiter):
-            ends = np.fromiter(_ends_as_read(content, delimiter, name), np.int64)
+            ends = np.fromiter(_ends_as_read(content, delimiter, name, skipped), np.int64)
         if not len(ends) or ends[-1] < len(content):
             ends = np.append(ends, len(content))
         starts = np.concatenate([[0], ends[:-1]])
         full = ends > starts
         starts, ends = starts[full], ends[full]
         is_blank = _are_blank(content, starts, ends, delimiter)
-        return cls(content, starts[~is_blank], ends[~is_blank])
+        return cls(content, starts[~is_blank], ends[~is_blank], skipped)
 
     def __len__(self) -> int:
         return len(self.starts)
@@ -56,6 +60,21 @@ class CsvIndex:
             return self.content[starts[0] : stops[-1]].tobytes()
         bounds = zip(starts.tolist(), stops.tolist(), strict=True)
         return b"".join(self.content[start:stop].tobytes() for start, stop in bounds)
+
+    def head(self, first: int, most: int) -> np.ndarray:
+        """The numbers of up to `most` records from number `first` on; fewer if they are very long."""
+        stops = self.stops[first : first + most]
+        fitting = int(np.searchsorted(stops, stops[0] + _HEAD_BYTES)) if len(stops) else 0
+        return np.arange(first, first + min(max(fitting, _LEAST_RECORDS), len(stops)))
+
+    def containing(self, character: str, first: int, most: int) -> np.ndarray:
+        """The numbers of up to `most` records with a character, from number `first` on."""
+        begin = int(self.starts[first]) if first < len(self) else len(self.content)
+        for start in range(begin, len(self.content), _BLOCK_BYTES):
+            places = np.flatnonzero(self.content[start : start + _BLOCK_BYTES] == ord(character)) + start
+            if len(places):
+                return np.unique(np.searchsorted(self.starts, places, side="right") - 1)[:most]
+        return np.empty(0, np.int64)
 
     def all_end_with(self, delimiter: str, first: int) -> bool:
         """Whether all records from number `first` on end with the delimiter, ignoring blanks and line ends."""
@@ -70,7 +89,16 @@ class CsvIndex:
 
         Reads the file up to there, so use it only for messages.
         """
-        return _line(self.content, int(self.starts[record]))
+        return line_of(self.content, int(self.starts[record])) + self.skipped
+
+
+def without_lines(content: np.ndarray, num_lines: int) -> np.ndarray:
+    """The text after its first lines."""
+    while num_lines and len(content):
+        breaks = np.flatnonzero(content[:_BLOCK_BYTES] == _NEWLINE)[:num_lines]
+        num_lines -= len(breaks)
+        content = content[_BLOCK_BYTES if num_lines else breaks[-1] + 1 :]
+    return content
 
 
 def _line_ends(content: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -114,7 +142,7 @@ def _are_around_values(content: np.ndarray, quotes: np.ndarray, delimiter: str) 
     )
 
 
-def _ends_as_read(content: np.ndarray, delimiter: str, name: str) -> Iterator[int]:
+def _ends_as_read(content: np.ndarray, delimiter: str, name: str, skipped: int) -> Iterator[int]:
     """The ends of records according to Python's csv module, which accepts quotes inside unquoted values."""
     ends = np.append(np.flatnonzero(content == _NEWLINE) + 1, len(content)).tolist()
     lines = (content[start:stop].tobytes().decode("latin-1") for start, stop in zip([0, *ends], ends, strict=False))
@@ -125,8 +153,9 @@ def _ends_as_read(content: np.ndarray, delimiter: str, name: str) -> Iterator[in
             yield ends[read - 1]
     except csv.Error as error:
         problem = "a quote is opened and not closed" if "end of data" in str(error) else str(error)
-        raise DataError(f"{name}, line {read + 1:,}: not readable as CSV: {problem}") from error
+        raise DataError(f"{name}, line {skipped + read + 1:,}: not readable as CSV: {problem}") from error
 
 
-def _line(content: np.ndarray, position: int) -> int:
+def line_of(content: np.ndarray, position: int) -> int:
+    """The line, from 1, that contains the byte at a position."""
     return int((content[:position] == _NEWLINE).sum()) + 1

@@ -12,13 +12,14 @@ import tokenize
 import zipfile
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeAlias
 
 import numpy as np
 
+from hpctrain.data.sources.formats import HEAD_BYTES, other_format
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError, HpctrainError
 from hpctrain.system_calls import FileMapping
@@ -30,17 +31,10 @@ Place: TypeAlias = Path | RemotePath
 _PIECE_BYTES = 16 * 2**20
 _SMALL_BYTES = 16 * 2**10  # such files are not mapped: Linux allows a process 65,530 mappings
 _GZIP = b"\x1f\x8b"
-_TAR_MARK = slice(257, 262)
-_OTHER_FORMATS = {
-    b"PK\x03\x04": "a zip archive, as Excel's workbooks are: save the table as CSV, or unpack the archive",
-    b"\xd0\xcf\x11\xe0": "an old Excel workbook: save the table as CSV",
-    b"PAR1": 'a Parquet file: set data.source to "parquet"',
-    b"\x89HDF": 'an HDF5 file: set data.source to "hdf5"',
-    b"\x93NUM": 'a NumPy file: set data.source to "npy"',
-    b"BZh": "compressed with bzip2: unpack it, or compress it with gzip",
-    b"\xfd7zXZ": "compressed with xz: unpack it, or compress it with gzip",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it, or compress it with gzip",
-}
+_EXPECTED = {
+    "csv": "a CSV file", "text": "text", "npy": "a NumPy file", "parquet": "a Parquet file", "hdf5": "an HDF5 file",
+    "idx": "an IDX file", "cifar": "a binary CIFAR file", "images": "a folder of images",
+}  # fmt: skip
 _RAISED_BY_LIBRARIES = (
     OSError, EOFError, ValueError, LookupError, RuntimeError, SyntaxError, MemoryError, OverflowError,
     struct.error, zlib.error, tokenize.TokenError, zipfile.BadZipFile,
@@ -159,6 +153,11 @@ def visible_files(folder: Place) -> list[Place]:
     return [*sorted(found)]
 
 
+def files_found(files: Sequence[Place]) -> str:
+    """For a message on a folder without the expected files: which ones it has."""
+    return f"found {len(files):,} others, such as {files[0].name}" if files else "found no files at all"
+
+
 def left_out_files(root: Place, files: Collection[Place], chosen: Collection[Place]) -> tuple[str, ...]:
     """A note on the visible files of a folder that are not read, counted by their extensions; none if all are read."""
     endings = Counter(path.suffix.lower() or "without an ending" for path in {*files} - {*chosen})
@@ -181,21 +180,16 @@ def decompressed(name: str, content: np.ndarray) -> np.ndarray:
     return np.frombuffer(b"".join(parts), np.uint8)
 
 
-def plain_content(path: Place, content: np.ndarray, expected: str) -> tuple[np.ndarray, bool]:
-    """The content of a text file with these bytes, (n,) uint8, and whether gzip had compressed it.
-
-    Raises DataError for another format, with advice on how to convert it.
-    """
+def unpacked(path: Place, content: np.ndarray) -> tuple[np.ndarray, bool]:
+    """The content of a file with these bytes, (n,) uint8, and whether gzip had compressed it."""
     is_compressed = content[:2].tobytes() == _GZIP
-    if is_compressed:
-        content = decompressed(str(path), content)
-    head = content[:8].tobytes()
-    if content[_TAR_MARK].tobytes() == b"ustar":
-        raise DataError(f"{path} is not {expected}, but a tar archive: unpack it")
-    for magic, meaning in _OTHER_FORMATS.items():
-        if head.startswith(magic):
-            raise DataError(f"{path} is not {expected}, but {meaning}")
-    return content, is_compressed
+    return decompressed(str(path), content) if is_compressed else content, is_compressed
+
+
+def check_format(path: Place, content: np.ndarray, source: str) -> None:
+    """Raise DataError if a file with this beginning has a format that the source does not read, and name it."""
+    if found := other_format(content[:HEAD_BYTES].tobytes(), source):
+        raise DataError(f"{path} is not {_EXPECTED[source]}, but {found}") from None
 
 
 def check_memory(what: str, num_bytes: int) -> None:

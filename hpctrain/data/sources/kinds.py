@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import importlib
+from contextlib import suppress
 
+import numpy as np
+
+from hpctrain.data.sources.files import check_format, place_of
+from hpctrain.data.sources.formats import HEAD_BYTES
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.errors import DataError
 from hpctrain.url import without_credentials
@@ -21,6 +26,19 @@ def open_source(kind: str, options: SourceOptions) -> Source:
     module = importlib.import_module(f"hpctrain.data.sources.{kind}")
     try:
         source: Source = module.open_source(options)
-    except OSError as error:
+    except (OSError, DataError) as error:
+        if kind not in (*_WITHOUT_FILES, "csv", "text"):  # these two check first, as any bytes may be text
+            _name_format(kind, options.path)
+        if isinstance(error, DataError):
+            raise
         raise DataError(f"{without_credentials(options.path) or kind} cannot be read: {error}") from error
     return source
+
+
+def _name_format(kind: str, path: str) -> None:
+    """Raise DataError if a file could not be opened because it has another format."""
+    with suppress(OSError):
+        place = place_of(path)
+        if place.is_file():
+            with place.open("rb") as file:
+                check_format(place, np.frombuffer(file.read(HEAD_BYTES), np.uint8), kind)

@@ -17,7 +17,16 @@ from typing import IO, Literal
 import numpy as np
 
 from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays, name_for, rows_at
-from hpctrain.data.sources.files import Place, check_memory, existing, mapped, opened, reading
+from hpctrain.data.sources.files import (
+    Place,
+    check_memory,
+    existing,
+    files_found,
+    mapped,
+    opened,
+    reading,
+    visible_files,
+)
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import SourceOptions
@@ -50,7 +59,7 @@ def open_source(options: SourceOptions) -> ArraySource:
 def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
     files = _arrays_in(path)
     if not files:
-        raise DataError(f"{path} contains no .npy files")
+        raise DataError(f"{path} contains no .npy files; {files_found(visible_files(path))}")
     names = Names(files, "array", path)
 
     def load(name: str) -> RowArray:

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.files import Place, existing, left_out_files, opened, parts_below, visible_files
+from hpctrain.data.sources.files import Place, existing, files_found, left_out_files, opened, parts_below, visible_files
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, usual_target
 from hpctrain.data.sources.parquet_columns import (
     common_kind,
@@ -278,8 +278,7 @@ def _parquet_files(root: Place) -> tuple[list[Place], tuple[str, ...]]:
     files = visible_files(root)
     chosen = [path for path in files if path.suffix.lower() in _ENDINGS or path.name.startswith("part-")]
     if not chosen:
-        found = f"{len(files)} others, such as {files[0].name}" if files else "no files at all"
-        raise DataError(f"{root} contains no Parquet files (*.parquet or part-*); found {found}")
+        raise DataError(f"{root} contains no Parquet files (*.parquet or part-*); {files_found(files)}")
     return chosen, left_out_files(root, files, chosen)
 
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices, hold_out
+from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.errors import DataError, EnvironmentProblem
 
 Role = Literal["train", "test"]
@@ -30,6 +31,10 @@ class SourceOptions:
         categories: text columns that are used besides the features.
         delimiter: of the values in a CSV; empty: detected.
         header: whether the first record of a CSV contains the names of its columns; "auto": detected.
+        decimal: the decimal mark of a CSV; empty: detected.
+        number_format: for a CSV that does not show its own: that of the other files of the job.
+        encoding: of a CSV; empty: detected.
+        skip_lines: lines at the beginning of a CSV that are not read.
         grid: rows and columns of computed fields.
         targets: "ignored": the model uses none, but labels that the data may have are no inputs; "absent": there are
             none.
@@ -49,6 +54,10 @@ class SourceOptions:
     targets: Literal["read", "ignored", "absent"] = "read"
     num_inputs: int = 0
     netcdf: str = "all"
+    decimal: str = ""
+    number_format: NumberFormat | None = None
+    encoding: str = ""
+    skip_lines: int = 0
 
 
 class Source(ABC):
@@ -69,6 +78,7 @@ class Source(ABC):
         labels: all class labels, sorted, if they are known without reading the targets; None: read them.
         words: text columns used as inputs: `SourceOptions.categories` as the file spells them, and others.
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
+        number_format: how numbers are written, if they are text.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
     """
@@ -84,6 +94,7 @@ class Source(ABC):
     labels: np.ndarray | None = None
     words: tuple[str, ...] = ()
     columns: tuple[tuple[str, ...], str] | None = None
+    number_format: NumberFormat | None = None
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
 

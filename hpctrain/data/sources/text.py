@@ -10,11 +10,12 @@ import numpy as np
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.files import (
     Place,
+    check_format,
     existing,
     mapped,
     num_bytes,
-    plain_content,
     reading,
+    unpacked,
     visible_files,
 )
 from hpctrain.data.sources.remote import RemotePath
@@ -91,7 +92,8 @@ def open_source(options: SourceOptions) -> Text:
     for file in files:  # among many files, only those with the name of an archive are checked
         may_be = file.suffix.lower() in _PACKED or (len(files) == 1 and isinstance(file, Path))
         if may_be and num_bytes(file):
-            content, is_compressed = plain_content(file, mapped(file), "text")
+            content, is_compressed = unpacked(file, mapped(file))
+            check_format(file, content, "text")
             if is_compressed:
                 contents[file] = content
     return Text(str(path), files, options.context, contents)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from os.path import expanduser
 from typing import Annotated, Literal
 
@@ -27,6 +28,15 @@ def _two(numbers: list[int]) -> list[int]:
     if len(numbers) != 2:
         raise ValueError(f"there are {len(numbers)}")
     return numbers
+
+
+def _encoding(name: str) -> str:
+    """The name that Python uses for an encoding of text."""
+    try:
+        "".encode(name or "utf-8")
+    except (LookupError, UnicodeError):
+        raise ValueError("it is unknown") from None
+    return name and codecs.lookup(name).name
 
 
 class Data(Section):
@@ -74,6 +84,15 @@ class Data(Section):
         "auto", description="csv: whether the first row contains column names; auto: detected, and printed"
     )
     delimiter: Delimiter = Field("", description="csv: separator of values; empty: detected")
+    decimal: Literal["", ".", ","] = Field(
+        "", description="csv: the decimal mark; the other one may then separate thousands; empty: detected"
+    )
+    encoding: Annotated[str, AfterValidator(_encoding), Words('an encoding, such as "cp1252" or "shift_jis"')] = Field(
+        "", description="csv: encoding of the text; empty: UTF-8, UTF-16 or Windows-1252, detected"
+    )
+    skip_lines: int = Field(
+        0, ge=0, le=10**9, description="csv: lines to skip at the beginning of a file; most titles are detected"
+    )
     netcdf: Literal["all", "packing", "none"] = Field(
         "all",
         description="hdf5: the conventions of netCDF that apply. all: also coordinates, dimensions, _Unsigned, valid "

@@ -135,7 +135,7 @@ def test_what_is_found_can_be_set(open_one: Open, write: Open) -> None:
     path = write("0,1\n1,3\n2,5\n")
     assert read(path, header=True) == ([[1], [2]], ["3", "5"])
     assert read(path, header=False) == ([[0], [1], [2]], ["1", "3", "5"])
-    assert read(write("a,b:c\n1,5:7\n", "b.csv"), delimiter=":", features=("c",), target="a,b") == ([[7]], ["1,5"])
+    assert read(write("a,b:c\n1,5:7\n", "b.csv"), delimiter=":", features=("c",), target="a,b") == ([[7]], ["1.5"])
     opened = open_one(source="csv", path=path, header=True, delimiter=",", test_fraction=0.0)
     assert (len(opened.train), opened.report) == (
         2,
@@ -215,36 +215,40 @@ def test_fewer_samples_than_ranks(open_ranks: Open, everything: Open, write: Ope
     ("text", "message"),
     [
         ("a,b,c\n1,2,3\n\n4,5\n7,8,9\n", r"a.csv, line 4: 2 values, but 3 \(a, b, c\) were expected"),
-        ("a,b,c\n1,2,3\n4,five,6\n", r'a.csv, line 3, column "b": "five" is not a number; remove the column'),
+        ("a,b,c\n1,2,3\n4,five,6\n", r'a.csv, line 3, column "b": "five" is not a number; correct it'),
         ("1,2\n" * 5 + "1,2,3\n", r"a.csv, line 6: 3 values, but 2 \(0, 1\) were expected"),
         ("", r"a.csv is empty"),
-        ('{"a":1,"b":2}\n{"a":3,"b":4}\n', r"a.csv is JSON: write it as a table, as pandas.read_json"),
+        (
+            '{"a":1,"b":2}\n{"a":3,"b":4}\n',
+            r"a.csv is not a CSV file, but JSON: write it as a table, as pandas.read_json",
+        ),
         ("a,b\n", r"a.csv contains no samples"),
         ("a,b,a\n1,2,3\n", r"a.csv: several columns are called a: names must be unique"),
         ("a\n1\n2\n", r'a.csv has no features: its only column is the target, "a"'),
         ('a,b\n1,2\n3,"4\n5,6\n', r"a.csv, line 3: not readable as CSV: a quote is opened and not closed"),
         ("a,b\n1,2\n3,4\r5\n", r"a.csv, line 3: not readable as CSV: a carriage return \(CR\) stands inside a value"),
-        (
-            "Sales\na,b,c\n1,2,3\n4,5,6\n",
-            r"a.csv, line 1 has 1 names, but the lines below it have 3 values: remove any title",
-        ),
+        ("a,b\n1,2,3,4\n4,5,6,7\n", r"a.csv, line 1 has 2 names, but the lines below it have 4 values: correct it"),
+        ("a,b,c\nx,2,3\ny,5,6\n", r'line 2, column "a": "x" is not a number; remove the column'),
+        ("a,b\n1,2\n3,4\na,b\n5,6\n", r'line 4, column "a": "a" is the name of the column: remove repeated headers'),
+        ("1,2\n1,2,3\n4,5,6\n", r"a.csv, line 1: 2 values, but 3"),
         (
             "0,1\n1,3\n2,5\n",
             r"a.csv, line 1 \(0, 1\) may be column names or a sample: set data.header to true or fal",
         ),
         ("a,b\n1_0,1\n2,2\n", r'a.csv, line 2, column "a": "1_0" is not a number'),
-        ("a;b\n1,5;1\n2;2\n", r'a.csv, line 2, column "a": "1,5" is not a number; write numbers with a decimal point'),
-        (
-            "a;b\n1;1,5\n2;2\n",
-            r'a.csv, line 2, column "b": targets such as "1,5" look like formatted numbers of a spreadsheet',
-        ),
+        ("a;b\n1,5;1\n2,5;2\n3.5;2", r'line 4, column "a": "3.5" has a decimal point, but the file is read with a'),
+        ("a;b\n1,5;1,5\n2,5;2.5\n", r'line 3, column "b": "2.5" has a decimal point, but the file is read with a'),
+        ("a;b\n1,500;1\n2;2\n", r'line 2, column "a": "1,500" is ambiguous, .* set data.decimal'),
+        ("a;b\n1,5;1\n2.500;2\n", r'line 3, column "a": "2.500" is ambiguous, .* set data.decimal'),
+        ("a;b\n1;1,500\n2;2\n", r'line 2, column "b": targets such as "1,500" look like .* data.decimal'),
+        ("a,b\n$5,1\n2,2\n", r'line 2, column "a": "\$5" is not a number; write numbers without a unit'),
         (
             "a,b\n1,inf\n2,1e400\n3,-nan\n4,1",
             r'1 missing and 2 infinite values in 3 of 4 samples; .* line 2, column "b"',
         ),
         (
-            "Sales 2024,,\na,b,c\n1,2,3\n4,5,6\n",
-            r"line 1 \(Sales 2024, , \) and line 2 \(a, b, c\) both look like column names",
+            "a,b,c\nm,kg,s\n1,2,3\n4,5,6\n",
+            r"line 1 \(a, b, c\) and line 2 \(m, kg, s\) both look like column names: remove a line of units",
         ),
         ("a b\n1 2\n", r"its only column is the target, \"a b\"; if its values are separated by spaces, write"),
         (
@@ -256,12 +260,6 @@ def test_fewer_samples_than_ranks(open_ranks: Open, everything: Open, write: Ope
 def test_bad_files(open_ranks: Open, write: Open, size: int, text: str, message: str) -> None:
     with pytest.raises(DataError, match=message):
         open_ranks(size, source="csv", path=write(text))
-
-
-def test_bytes_that_are_not_utf_8(open_one: Open, tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_bytes(b"a,b\n1,caf\xe9\n2,tea\n")
-    with pytest.raises(DataError, match=r"a.csv, line 2 is not in UTF-8 \(byte 0xe9\); save the file as UTF-8"):
-        open_one(source="csv", path=str(tmp_path / "a.csv"))
 
 
 def test_a_last_column_that_is_empty_at_first_is_a_column(open_one: Open, write: Open) -> None:

@@ -170,7 +170,7 @@ def test_a_signature_is_used_and_never_shown(files: Path) -> None:
         source = open_source("parquet", SourceOptions(f"{url}/private/t.parquet?signature=good"))
         assert len(source.read(np.arange(SAMPLES))[0]) == SAMPLES
         assert source.name == f"{url}/private/t.parquet?***"
-        refused = {"private/t.parquet": "cannot be accessed", "t.csv": "as Parquet", "no": "does not exist"}
+        refused = {"private/t.parquet": "cannot be accessed", "t.csv": "not a Parquet file", "no": "does not exist"}
         for name, reason in refused.items():
             with pytest.raises(DataError, match=reason) as raised:
                 open_source("parquet", SourceOptions(f"{url}/{name}?signature=bad"))
