@@ -79,13 +79,13 @@ class Loader:
         """
         self._share = cache(lambda length: proportional_blocks(length, speeds)[self._rank])
 
-    def epoch(self, number: int, start: int = 0) -> Generator[Batch]:
-        """The batches of epoch `number`, from batch `start` on: the same as in a whole epoch.
+    def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
+        """The batches of epoch `number`, from batch `start` to the one before `stop`: the same as in a whole epoch.
 
         Close the iterator (or delete it) to stop early; the background thread ends with it.
         """
         self.error = None
-        return ahead(self._epoch(number, start), self._prefetch)
+        return ahead(self._epoch(number, start, stop), self._prefetch)
 
     def evaluation(self, batch_size: int) -> Generator[Batch]:
         """Every sample exactly once over all ranks, in global batches of up to `batch_size`: no padding, no shuffling.
@@ -95,11 +95,11 @@ class Loader:
         self.error = None
         return ahead(self._evaluation(batch_size), self._prefetch)
 
-    def _epoch(self, number: int, start: int) -> Iterator[Batch]:
+    def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[Batch]:
         length = len(self._dataset)
         order = epoch_order(length, self._seed, number) if self._shuffle else np.arange(length, dtype=np.int64)
         share = self._share
-        for index in range(start, self.batches_per_epoch):
+        for index in range(self.batches_per_epoch)[start:stop]:
             ids = batch_of(order, self._batch_size, index)
             yield self._read(ids, share(len(ids)), number, index)
 

@@ -11,6 +11,8 @@ from hpctrain.run_dir.run_dir import RunDir
 MOST_STARTS = 5
 """Starts in a row that the store may end before their first step. After the last one the job is not requeued."""
 
+GIVEN_UP = f"{MOST_STARTS} starts in a row have made no step: check the URL, or submit the job again later"
+
 STARTS = "starts_without_progress"
 """The key of their number in summary.json."""
 
@@ -32,5 +34,4 @@ def without_progress(before: dict[str, Any], failure: dict[str, Any]) -> dict[st
     starts = summary.pop(STARTS, 0) + 1
     if starts < MOST_STARTS:
         return {**summary, "status": "preempted", STARTS: starts}
-    advice = f"{starts} starts in a row have made no step: submit the job again when the store is back"
-    return {**summary, "status": "failed", "error": f"{failure['error']}. {advice}"}
+    return {**summary, "status": "failed", "error": f"{failure['error']}. {GIVEN_UP}"}

@@ -36,7 +36,7 @@ from hpctrain.train.callbacks.picture import write_picture
 from hpctrain.train.callbacks.pipeline_grid import draw
 from hpctrain.train.callbacks.progress import progress
 from hpctrain.train.callbacks.rank_log import RankLog, log_file
-from hpctrain.train.outage import earlier_summary, without_progress
+from hpctrain.train.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.train.resume import find_checkpoint, job_to_continue, resume
 from hpctrain.train.summary import as_it_ended, make_summary, run_info
 from hpctrain.train.timing.pipeline_bubble import find_bubble
@@ -180,6 +180,7 @@ def write_failure(session: Session, error: BaseException) -> dict[str, Any]:
     if isinstance(error, StoreUnavailableError):  # one rank counts this start
         before = earlier_summary(session.run_dir)
         summary = without_progress(before, summary)
+        error.args = (f"{error}. {GIVEN_UP if summary['status'] == 'failed' else 'Start the job again later'}",)
         writes = group.rank == 0 and (writes or before.get("status") != "completed")
     if writes:
         log.error("failed: %s", summary["error"])  # first: it tells `watch` that the summary is of this start

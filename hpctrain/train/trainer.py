@@ -156,7 +156,8 @@ class Trainer:
     def _run_epoch(self) -> bool:
         """Run the rest of the epoch, or until batches are divided again; returns whether ranks agreed to stop."""
         per_epoch = self.train_loader.batches_per_epoch
-        with closing(self.train_loader.epoch(self.epoch, start=self.step % per_epoch)) as batches:
+        stop = self.total_steps - self.epoch * per_epoch  # the job must not wait for a batch that it will not use
+        with closing(self.train_loader.epoch(self.epoch, self.step % per_epoch, stop)) as batches:
             while self.step < self.total_steps and (batch := self._next(batches)) is not None:
                 if self._stops_before(batch):
                     return True

@@ -178,6 +178,7 @@ def test_starts_without_a_step_are_not_requeued_for_ever(store: Store, when: str
         statuses.append(store.train(code=75)["status"])
         assert store.done.stderr.count("is not available") == 1
     assert statuses == ["preempted"] * (MOST_STARTS - 1) + ["failed"]
+    assert "5 starts in a row have made no step" in store.done.stderr
     store.recovers()
     assert store.train()["status"] == "completed"
 

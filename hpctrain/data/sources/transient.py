@@ -80,8 +80,9 @@ def as_transient(error: BaseException, *, has_answered: bool) -> Transient | Non
             reason = f"HTTP {status} {code or responses.get(status, '')}".rstrip()
             return Transient(reason, retry_after({name.lower(): value for name, value in headers.items()}))
     names = {kind.__name__ for cause in causes for kind in type(cause).__mro__}
-    if reason := next((reason for name, reason in _CLASS_NAMES.items() if name in names), None):
-        return Transient(reason)
+    for name, reason in _CLASS_NAMES.items():
+        if name in names:
+            return Transient(reason)
     if any(isinstance(cause, OSError) and cause.errno in _ERRNOS for cause in causes):
         return Transient(_NO_CONNECTION)
     return None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,7 +13,7 @@ import pytest
 
 from hpctrain.data import open as opening
 from hpctrain.data.batch import Batch
-from hpctrain.data.loader import Loader
+from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.errors import DataError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.slabs import DomainPart
@@ -179,3 +181,22 @@ def test_an_evaluation_in_parts_sees_each_sample_once(open_ranks: Open, archive:
     seen = [batch.ids for loader in loaders(opened, num_parts=num_parts) for batch in loader.evaluation(7)]
     assert sorted(np.concatenate(seen).tolist()) == list(range(25))
     assert max(map(len, seen)) == -(-7 // num_parts)
+
+
+def test_a_deferred_error_gives_zeros_from_its_batch_on(open_ranks: Open, archive: str) -> None:
+    (data,) = open_ranks(1, source="npy", path=archive, test_fraction=0.0, normalize="none")
+    asked: list[int] = []
+
+    def read(ids: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        asked.extend(ids)
+        if 15 in ids:
+            raise DataError("gone")
+        return data.train.read(ids)
+
+    failing = replace(data, train=replace(data.train, reader=SimpleNamespace(read=read)))
+    (loader,) = loaders([failing], shuffle=False, defer_errors=True)
+    batches = [*loader.epoch(0)]
+    assert [isinstance(batch, UnreadBatch) for batch in batches] == [False, False, True, True, True]
+    assert (batches[3].inputs.tolist(), str(batches[3].error), max(asked)) == ([[0.0]] * 7, "gone", 20)
+    assert [batch.index for batch in loader.epoch(0, 1, 2)] == [1]
+    assert loader.error is None  # it has not read ahead of its stop

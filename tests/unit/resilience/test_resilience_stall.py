@@ -104,6 +104,20 @@ def test_the_first_rank_reports_who_waits_and_who_does_not_come(on_ranks: Callab
     assert "test_resilience_stall.py" in told or "pytest" in told  # the stack of the main thread
 
 
+def test_a_wait_for_a_rank_that_waits_for_its_store_is_no_stall(on_ranks: Callable[..., str]) -> None:
+    def test(rank: Rank) -> None:
+        if rank.comm.rank == 1:
+            rank.recorder.expect_delay(LATER)
+        else:
+            rank.enter(1)
+        rank.beat()
+        assert not rank.stalls
+        rank.recorder.expect_delay(-1)
+        rank.beat()
+
+    assert "rank 1 is not in it" in on_ranks(3, test)
+
+
 def test_nothing_is_said_while_all_goes_well(on_ranks: Callable[..., str]) -> None:
     def test(rank: Rank) -> None:
         rank.beat()
