@@ -130,6 +130,7 @@ def make_plan(asked: StudyOptions, launcher: str, python: str, each_run: Setting
 
 def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterator[PlannedRun]:
     """The runs of one variant."""
+    variant_folder = folder_of(variant, asked.variants)
     job = load_job(asked.job or None, [*asked.overrides, *variant])
     _check(job, asked)
     replicas = {ranks: _replicas(job, ranks) for ranks in asked.ranks}
@@ -150,7 +151,7 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
             f"run.seed={job.run.seed + repeat}",
         )
         load_job(asked.job or None, settings)  # report errors now, not in each run
-        parts = (folder_of(variant), mode.value, f"{ranks}-ranks", str(repeat + 1))
+        parts = (variant_folder, mode.value, f"{ranks}-ranks", str(repeat + 1))
         folder = "-".join(filter(None, parts))
         nodes = Allocation(ranks, asked.ranks_per_node or ranks).num_nodes
         yield PlannedRun(

@@ -20,6 +20,7 @@ from hpctrain.job.limits import VARIANTS, check_count
 Settings = tuple[str, ...]
 """One or several `section.key=value`."""
 
+_LONGEST_NAME = 220  # a file name has at most 255 bytes, with mode, ranks and repeat
 _SETTING = re.compile(r"[a-z_]\w*(\.\w+)+=.+", re.ASCII | re.DOTALL)
 _ANOTHER = re.compile(r"\+(?=[a-z_]\w*(?:\.\w+)+=)", re.ASCII)  # does not split 1e+3
 
@@ -43,10 +44,19 @@ def name_of(variant: Settings) -> str:
     return " ".join(variant)
 
 
-def folder_of(variant: Settings) -> str:
-    """A name for files, without sections: "strategy=gossip,topology=ring"; "" without settings."""
+def folder_of(variant: Settings, variants: Sequence[Settings] = ()) -> str:
+    """A name for files, without sections: "strategy=gossip,topology=ring"; "" without settings.
+
+    It ends with the number of the variant if another of `variants` would have the same, as "ä.csv" and "ö.csv" do.
+    """
+    name = _plain_name(variant)
+    is_taken = any(other != variant and _plain_name(other) == name for other in variants)
+    return f"{name}+{variants.index(variant) + 1}" if is_taken else name
+
+
+def _plain_name(variant: Settings) -> str:
     keys = (setting.partition(".")[2] for setting in variant)
-    return re.sub(r"[^A-Za-z0-9._=,-]", "-", ",".join(keys))
+    return re.sub(r"[^A-Za-z0-9._=,-]", "-", ",".join(keys))[:_LONGEST_NAME]
 
 
 def _choices(comparison: str) -> list[Settings]:

@@ -140,3 +140,21 @@ def test_a_run_directory_that_is_not_whole_is_a_failure(tmp_path: Path) -> None:
     row = read_all(plan, tmp_path)[0]
     assert row.status == "failed"
     assert row.error.startswith("its run directory is not whole: ")
+
+
+def test_variants_whose_names_look_alike_as_files_have_their_own_runs(tmp_path: Path) -> None:
+    long = "x" * 300
+    variants = tuple(
+        ("run.stage=node", f"run.stage_dir={name}") for name in ("ä", "ö", f"{long}1", f"{long}2", "other")
+    )
+    made = MadeRuns()
+    rows = run_missing(plan_of(tmp_path, variants=variants, ranks=(1,), repeats=1), tmp_path, made, silent)
+    assert {row.status for row in rows} == {"completed"}
+    assert len(set(made.directories)) == len(rows) == 2 * len(variants)
+    assert rows[-1].directory == "runs/stage=node,stage_dir=other-weak-1-ranks-1"
+
+
+def test_no_cell_is_a_formula_or_acts_on_a_terminal(tmp_path: Path) -> None:
+    made = MadeRuns(lambda summary: {"status": "failed", "error": "=1+1 \x1b[2J \udcff"})
+    run_missing(plan_of(tmp_path, ranks=(1,), repeats=1), tmp_path, made, silent)
+    assert {row["error"] for row in table(tmp_path)} == {r"'=1+1 \x1b[2J \xff"}
