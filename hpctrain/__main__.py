@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from hpctrain.errors import InputError
+from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _COMMANDS = {
@@ -30,13 +31,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = sys.argv[1:] if arguments is None else arguments
     command, *rest = given or ["--help"]
     if command in ("-h", "--help"):
-        print(_usage(), end="")
+        say(_usage(), end="")
         return 0
     if command == "--version":
-        print(f"hpctrain {__version__}")
+        say(f"hpctrain {__version__}")
         return 0
     if command not in _COMMANDS:
-        print(_refusal(command), file=sys.stderr)
+        say(_refusal(command), file=sys.stderr)
         return InputError.exit_code
     sys.argv = [f"hpctrain {command}", *rest]
     if sys.path[0] != "":

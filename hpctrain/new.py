@@ -12,6 +12,7 @@ from pathlib import Path
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
 from hpctrain.job.describe import nearest
+from hpctrain.printable import say
 from hpctrain.whole_file import write_whole
 
 _PACKAGE = Path(__file__).parent
@@ -48,11 +49,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         options = _parser().parse_args(arguments)
         if options.name is None:
-            print("\n\n".join(_listing(kind) for kind in ([options.kind] if options.kind else KINDS)))
+            say("\n\n".join(_listing(kind) for kind in ([options.kind] if options.kind else KINDS)))
         else:
-            print(_write(options.kind, options.name))
+            say(_write(options.kind, options.name))
     except HpctrainError as error:
-        print(f"hpctrain: {error}", file=sys.stderr)
+        say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
     return 0
 

@@ -44,7 +44,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
-    given = parser.parse_args(arguments)
+    given, unknown = parser.parse_known_args(arguments)
+    if unknown:  # argparse would print them as they are
+        parser.error(one_line(f"unrecognized arguments: {' '.join(unknown)}"))
     try:
         return int(given.command(given))
     except HpctrainError as error:

@@ -81,6 +81,7 @@ STRATEGIES = {*get_args(Parallel.model_fields["strategy"].annotation)} - {"auto"
 STRATEGY_FILES = {f"hpctrain.parallel.{name}" for name in ("weight_partition", "execution_mode")}
 NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.strategies")}
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
+WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
 ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too
@@ -171,6 +172,15 @@ def environment_is_read_in_one_file(codebase: Codebase) -> Iterator[str]:
             match node:
                 case ast.Attribute(value=ast.Name(id="os"), attr=attr) if attr in names:
                     yield f"{module.name}:{node.lineno}: os.{attr} belongs in {ENVIRONMENT_FILE}"
+
+
+def output_is_printable(codebase: Codebase) -> Iterator[str]:
+    """Output goes through `printable.say`, so that no name or path of a user acts on the terminal."""
+    for module in codebase.modules:
+        for node in ast.walk(module.tree) if module.name not in WITHOUT_TEXT_OF_USERS else ():
+            match node:
+                case ast.Name(id="print") | ast.Attribute(value=ast.Attribute(attr="stdout" | "stderr"), attr="write"):
+                    yield f"{module.name}:{node.lineno}: print with hpctrain.printable.say"
 
 
 def nothing_is_global(codebase: Codebase) -> Iterator[str]:

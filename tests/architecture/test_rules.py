@@ -16,6 +16,7 @@ RULES = [
     rules.mpi4py_is_imported_in_one_file,
     rules.heavy_libraries_are_imported_late,
     rules.environment_is_read_in_one_file,
+    rules.output_is_printable,
     rules.nothing_is_global,
     rules.names_say_something,
     rules.class_names_are_unique,
@@ -46,6 +47,8 @@ def test_the_rules_see_the_package(codebase: Codebase) -> None:
 
 ADAPTER = "parallel.adapters.torch_trainable"
 BAD = [
+    (rules.output_is_printable, "layout.blocks", "print(name)"),
+    (rules.output_is_printable, "layout.blocks", "import sys\nsys.stderr.write(name)"),
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "from hpctrain.comm import mpi"),
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "def f():\n    from hpctrain.comm.mpi import world"),
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "from ..comm import mpi"),

@@ -11,6 +11,7 @@ from unicodedata import normalize
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
+from hpctrain.printable import one_line
 
 TARGET_NAMES = ("label", "y", "labels", "target")
 _SHOWN_NAMES = 12
@@ -133,7 +134,7 @@ def left_out(index: Iterable[str], chosen: Selection) -> tuple[str, ...]:
 
 def shown(names: Sequence[str]) -> str:
     """The first of them, in words."""
-    return ", ".join(names[:_SHOWN_NAMES]) + (", ..." if len(names) > _SHOWN_NAMES else "") or "none"
+    return one_line(", ".join(names[:_SHOWN_NAMES])) + (", ..." if len(names) > _SHOWN_NAMES else "") or "none"
 
 
 def _key(name: str) -> str:

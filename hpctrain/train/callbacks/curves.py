@@ -59,7 +59,7 @@ class Curves(Callback):
 
 def draw(lines: Lines, title: str) -> Figure:
     """A figure of the lines of a metrics.jsonl with at least one step. Raises ImportError without matplotlib."""
-    from matplotlib.ticker import MaxNLocator
+    from matplotlib.ticker import EngFormatter, MaxNLocator
 
     steps = [line for line in lines if "loss" in line]
     tests = [line for line in lines if "test_loss" in line]
@@ -79,6 +79,8 @@ def draw(lines: Lines, title: str) -> Figure:
         axes.set_axisbelow(True)
         axes.set_xlim(0, last_step)
         axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
+        if last_step >= 100_000:
+            axes.xaxis.set_major_formatter(EngFormatter(sep=""))  # "500k", "1.5M"
         panel(axes)
     for axes in figure.axes[2:]:
         axes.set_xlabel("step", color=QUIET, fontsize=9, loc="right")

@@ -133,3 +133,11 @@ def test_the_bar_shows_the_run_and_leaves_a_tidy_screen(monkeypatch: pytest.Monk
         assert part in plain
     assert text.rfind("\x1b[?25h") > text.rfind("\x1b[?25l")  # the cursor is shown
     assert all(len(line) <= 80 for line in re.split(r"[\r\n]+", plain) if "left" in line)
+
+
+@pytest.mark.parametrize("has_bar", [False, True])
+def test_names_of_users_are_text(has_bar: bool) -> None:
+    stream = io.StringIO()
+    console = ProgressBar(stream, os.terminal_size((90, 30))) if has_bar else Console(stream)
+    console.on_note("[red]Größe[/] :smile: \x1b]0;title\x07\r\n\u202e\udcff")
+    assert r"note: [red]Größe[/] :smile: \x1b]0;title\x07\r\n\u202e\xff" in stream.getvalue()
