@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import sys
+import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -67,10 +68,11 @@ class _Joined:
 
     group: Group
     comm: Communicator
-    settings: Mapping[str, Any]
+    watchdog: Watchdog
+    settings: dict[str, Any]
 
     def again(self, comm: MPI.Intracomm | None, given: Mapping[str, Any]) -> Group:
-        """The group, for a repeated call of `init`; raises SettingsError if its arguments differ."""
+        """The group, for a repeated call of `init`; raises SettingsError for a `comm` with other ranks."""
         if comm is not None:
             from hpctrain.comm.mpi import has_same_ranks
 
@@ -80,15 +82,33 @@ class _Joined:
                     f"{self.comm.rank} of {self.comm.size}, and has one world at a time. For a part of it use "
                     "init().split(color); for another one call init().close() before"
                 )
-        if other := [name for name, value in given.items() if self.settings.get(name) != value]:
-            words = ", ".join(f"{name}={given[name]!r}" for name in other)
-            before = ", ".join(f"{name}={self.settings[name]!r}" for name in other if name in self.settings)
-            raise SettingsError(
-                f"init({words}): this process has already joined the other "
-                f"ranks{f', with {before}' * bool(before)}. Pass these arguments to the first call; distribute() "
-                "and python -m hpctrain.train also join the ranks"
+        changed = {name: value for name, value in given.items() if self.settings.get(name) != value}
+        fixed = {name: changed.pop(name) for name in ("tuning", "device_path", "thread_level") if name in changed}
+        if self.group.calls.checked and changed.get("check") is False:
+            fixed["check"] = changed.pop("check")
+        if self.settings.get("stall_seconds") and changed.get("stall_seconds") == 0:
+            fixed["stall_seconds"] = changed.pop("stall_seconds")
+        if fixed:
+            words = ", ".join(f"{name}={value!r}" for name, value in fixed.items())
+            warnings.warn(
+                f"init({words}) has no effect: this process has already joined the other ranks. Pass these arguments "
+                "to the first call; distribute() and python -m hpctrain.train also join the ranks",
+                stacklevel=3,
             )
+        if changed.get("stall_action") == "stop":
+            _notes_on_thread_level(self.comm, stops_at_stalls=True)
+        self.settings.update(changed)
+        if changed.keys() & {"stall_seconds", "stall_action"}:
+            self.watch_stalls()
+        if changed.get("check"):
+            self.group.check_calls()
         return self.group
+
+    def watch_stalls(self) -> None:
+        """Start the stall watch, or change its settings. All ranks."""
+        settings, stop = {**_DEFAULTS, **self.settings}, partial(end_world, comm=self.comm, log=None)
+        then = stop if settings["stall_action"] == "stop" else partial(_stop_if_deadlock, stop)
+        self.watchdog.watch_stalls(self.comm, settings["stall_seconds"], then)
 
 
 _DEFAULTS: Mapping[str, Any] = {
@@ -180,7 +200,7 @@ def join(
         notes.append(f"{left_idle}: use them all with mpirun --bind-to none")
     notes += notes_on(group.tuning, comm.library, file)
     if joined() is None:
-        _HERE[:] = [_Joined(group, comm, {})]
+        _HERE[:] = [_Joined(group, comm, watchdog, {})]
     return World(group, comm, watchdog, launcher, used, tuple(notes), startup)
 
 
@@ -243,8 +263,8 @@ def init(
     of MPI4PY_RC_THREAD_LEVEL. With "serialized" or "funneled", for an MPI whose fast transport lacks thread support,
     asynchronous calls make progress only while this rank waits, and stalls are not reported.
 
-    A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. Only
-    the first call can set these arguments: a later call with other ones raises SettingsError.
+    A process has one world: further calls return the same group until it is closed, and `distribute` uses it too. A
+    later call, of all ranks, can turn `check` on and change the stall watch; other changes get a warning.
 
     Works under mpirun, srun and other launchers, under hpctrain.local without MPI, and alone, as a world of one. All
     ranks must make the first call. After it, an uncaught exception on one rank ends all ranks, since the others would
@@ -278,13 +298,12 @@ def init(
     if joined() is not None:
         return _HERE[0].again(comm, given)
     world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm, settings["thread_level"])
-    _HERE[:] = [_Joined(world.group, world.comm, settings)]
+    _HERE[:] = [_Joined(world.group, world.comm, world.watchdog, settings)]
     for note in notes_on_override():  # else a forgotten variable would make copies of a script without a word
         print(f"hpctrain: {note}", file=sys.stderr)
     world.watchdog.record_to_temporary_file()
     world.watchdog.watch_peers(world.group.node_comm, partial(end_for_lost_rank, comm=world.comm))
-    stop = partial(end_world, comm=world.comm, log=None)
-    world.watchdog.watch_stalls(world.comm, seconds, stop if action == "stop" else partial(_stop_if_deadlock, stop))
+    _HERE[0].watch_stalls()
     if settings["check"]:
         world.group.check_calls()
     return world.group

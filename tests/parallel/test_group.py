@@ -448,5 +448,5 @@ def test_an_array_that_only_some_ranks_of_the_node_share_gets_the_whole_sum(grou
 @pytest.mark.whole_launch
 def test_init_again_finds_the_same_world(group: Group) -> None:
     assert hpctrain.init() is group
-    with pytest.raises(hpctrain.SettingsError, match="this process has already joined the other ranks"):
-        hpctrain.init(stall_seconds=299)
+    with pytest.warns(UserWarning, match="this process has already joined the other ranks"):
+        assert hpctrain.init(device_path="staged") is group

@@ -49,23 +49,23 @@ print(world.calls.recorder.path.exists())
 
 def test_joining_again_finds_the_same_world(tmp_path: Path) -> None:
     script = """
-import hpctrain, os
-world = hpctrain.init(stall_seconds=5, check=True)
-assert world is hpctrain.init() is hpctrain.init(stall_seconds=5)
-for other in {"stall_seconds": 300.0}, {"check": False}, {"device_path": "staged", "stall_action": "stop"}:
-    try:
-        hpctrain.init(**other)
-    except hpctrain.SettingsError as error:
-        print(error)
+import hpctrain, os, warnings
+world = hpctrain.init(stall_seconds=5)
+assert world is hpctrain.init() is hpctrain.init(stall_seconds=5) is hpctrain.init(check=True, stall_seconds=6)
+assert world.calls.checked
+for other in {"stall_seconds": 0}, {"check": False}, {"device_path": "staged", "stall_action": "stop"}:
+    with warnings.catch_warnings(record=True) as caught:
+        assert hpctrain.init(**other) is world
+    print(caught[0].message)
 world.close()
 again = hpctrain.init(stall_seconds=7)
 again.barrier()
 print(len(os.listdir(os.environ["TMPDIR"])), again.calls.checked, again.calls.recorder.log().records[-1].name)
 """
     told = run(script, tmp_path).stdout.splitlines()
-    assert told[0].startswith("init(stall_seconds=300.0): this process has already joined the other ranks, with stall_")
-    assert "check=True" in told[1]
-    assert "with stall_action='report', device_path='auto'. Pass these arguments to" in told[2]
+    assert told[0].startswith("init(stall_seconds=0) has no effect: this process has already joined the other ranks")
+    assert told[1].startswith("init(check=False) has no effect")
+    assert told[2].startswith("init(device_path='staged') has no effect")
     assert told[3] == "1 False barrier"
     assert watchdog_of_process(0, 1) is watchdog_of_process(0, 1)
 
