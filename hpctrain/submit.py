@@ -12,7 +12,6 @@ from pathlib import Path
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse, refuse_credentials
-from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.follow import follow, screen_for
@@ -29,6 +28,7 @@ from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pat
 from hpctrain.launch.slurm.site import Site, load_site
 from hpctrain.launch.slurm.snapshot import take_snapshot
 from hpctrain.printable import say
+from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.run_dir.run_dir import RunDir
 
 _DESCRIPTION = """\
@@ -110,7 +110,7 @@ def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:
     if given.snapshot and given.dry_run:
         raise InputError("--snapshot copies the code for a job, but --dry-run does not start one: omit one of them")
     request = parse(given.job)
-    job = load_job(request.job, _of_first_element(request.overrides, given.array))
+    job = load_continued(request.job, _of_first_element(request.overrides, given.array), by_mpi=True).job
     refuse_credentials(request.overrides, "a batch script")
     gpus = num_gpus(given.gpus_per_node, job, site)
     ranks = given.ranks_per_node or gpus or 1

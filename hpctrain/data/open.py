@@ -138,7 +138,7 @@ def has_test_data(settings: Data, *, loss: str = "auto") -> bool:
     """Whether there is test data. Reads only file headers. Any process; raises the same errors as `open_data`."""
     if settings.test_path or settings.test_fraction:
         return True
-    return open_source(settings.source, _options(settings, loss)).has_test_data
+    return settings.test_split == "auto" and open_source(settings.source, _options(settings, loss)).has_test_data
 
 
 def _options(settings: Data, loss: str) -> SourceOptions:
@@ -187,7 +187,7 @@ def _open(settings: Data, ranks: RankGroup, for_images: bool, loss: str) -> list
 
 def _own_test_path(settings: Data, source: Source, ranks: RankGroup) -> str:
     """The path of test data beside the training data. Nodes may have their own copies, and must agree. All ranks."""
-    found = ranks.collect(lambda: source.has_test_data)
+    found = ranks.collect(lambda: source.has_test_data and settings.test_split == "auto")
     if any(found) and not all(found):
         raise DataError(f"rank {found.index(False)} finds no test data in {source.name}, but other ranks do")
     return settings.path if found[0] else ""

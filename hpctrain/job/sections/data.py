@@ -65,6 +65,9 @@ class Data(Section):
         description="fraction of the samples held out for testing if there is no test_path; stdlib: fraction of "
         "the files",
     )
+    test_split: Literal["auto", "fraction"] = Field(
+        "auto", description="without test_path; fraction: hold out data.test_fraction even if data.path has a test set"
+    )
     split_seed: int = Field(
         0, ge=0, description="seed for the choice of held-out samples, and for random and hash partitions"
     )
