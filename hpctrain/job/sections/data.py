@@ -142,6 +142,16 @@ class Data(Section):
         "if number and shape of the samples are the same",
     )
     prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
+    retries: int = Field(
+        7,
+        ge=0,
+        le=10_000,
+        description="data at a URL: retries of a request after transient errors, with waits that double from 0.25 s "
+        "to 60 s; after the last one the job saves, and exits with code 75",
+    )
+    timeout_seconds: float = Field(
+        30.0, gt=0.0, le=86_400.0, description="http, https, webhdfs: silence of the server after which a request fails"
+    )
     grid: Annotated[list[Width], AfterValidator(_two), Words("two whole numbers, at least 1")] = Field(
         [128, 128], description="burgers: rows and columns of a field"
     )
