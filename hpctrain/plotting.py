@@ -22,7 +22,8 @@ def plain_matplotlib(settings: Mapping[str, Any] | None = None) -> Iterator[None
 
     with matplotlib.rc_context():
         matplotlib.rcdefaults()
-        matplotlib.rcParams.update({"text.parse_math": False, **(settings or {})})
+        matplotlib.rcParams["text.parse_math"] = False
+        matplotlib.rcParams.update(settings or {})  # type: ignore[arg-type]
         yield
 
 

@@ -46,11 +46,11 @@ def encodable(text: str, stream: TextIO) -> str:
     return text.encode(encoding, "backslashreplace").decode(encoding)
 
 
-def say(text: str, *, end: str = "\n", file: TextIO | None = None) -> None:
+def say(text: object, *, end: str = "\n", file: TextIO | None = None) -> None:
     """Like `print`, with printable text, in one write and flushed."""
     stream = file or sys.stdout
     if stream is not None:  # it was closed when the process started
-        stream.write(encodable(printable(text + end), stream))
+        stream.write(encodable(printable(f"{text}{end}"), stream))
         stream.flush()
 
 
