@@ -83,7 +83,8 @@ class _Joined:
                     "init().split(color); for another one call init().close() before"
                 )
         changed = {name: value for name, value in given.items() if self.settings.get(name) != value}
-        fixed = {name: changed.pop(name) for name in ("tuning", "device_path", "thread_level") if name in changed}
+        of_world: tuple[str, ...] = ("tuning", "device_path", "thread_level")
+        fixed = {name: changed.pop(name) for name in of_world if name in changed}
         if self.group.calls.checked and changed.get("check") is False:
             fixed["check"] = changed.pop("check")
         if self.settings.get("stall_seconds") and changed.get("stall_seconds") == 0:
