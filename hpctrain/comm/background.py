@@ -27,7 +27,7 @@ from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Any, Generic, TypeVar
 
-from hpctrain.comm.backoff import WHILE_WAITING, Backoff
+from hpctrain.comm.backoff import WHILE_WAITING, Backoff, work_while_waiting
 from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps
 from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.errors import CommunicationError
@@ -149,8 +149,7 @@ class Task(Generic[T]):
         """Run the steps that need no waiting; returns whether `wait` would return immediately."""
         while self.advance():
             pass
-        for work in list(WHILE_WAITING):  # other ranks may wait for another task first
-            work()
+        work_while_waiting()  # other ranks may wait for another task first
         return self.has_ended
 
     def wait(self, seconds: float = inf) -> T:

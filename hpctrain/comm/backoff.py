@@ -12,6 +12,11 @@ WHILE_WAITING: list[Callable[[], bool]] = []
 """Work that no thread may do, so that every wait does it between two polls. Each returns whether it made progress."""
 
 
+def work_while_waiting() -> bool:
+    """Do that work once; returns whether any made progress. Also for calls that a program may poll in a loop."""
+    return any([work() for work in list(WHILE_WAITING)])  # noqa: C419 - all of them, not up to the first
+
+
 class Backoff:
     """One wait.
 
@@ -36,7 +41,7 @@ class Backoff:
 
     def pause(self) -> None:
         """Called between two polls."""
-        if WHILE_WAITING and any([work() for work in list(WHILE_WAITING)]):  # noqa: C419 - all of them
+        if WHILE_WAITING and work_while_waiting():
             return
         waited = time.perf_counter() - self._start
         if waited < self._seconds_to_yield:

@@ -323,11 +323,13 @@ class MpiWindow:
         try:
             self._window = MPI.Win.Allocate(_HEAD_BYTES + num_bytes, 1, comm=comm)
         except MPI.Exception as error:
-            raise EnvironmentProblem(
+            problem = EnvironmentProblem(
                 f"{library()} cannot make a window of {num_bytes} bytes for one-sided communication ({error}). Its "
                 "settings may allow none between nodes; with Open MPI try OMPI_MCA_osc=ucx,sm, or in version 4 "
                 "OMPI_MCA_osc=pt2pt,sm with comm.thread_level=serialized"
-            ) from None
+            )
+            problem.is_everywhere = True
+            raise problem from None
         with self._locked(comm.rank, MPI.LOCK_EXCLUSIVE):
             np.frombuffer(cast(Any, self._window.tomemory()), np.uint8).fill(0)
         _meet(comm)

@@ -67,7 +67,7 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
     if failure is None:
         return 0
     if not failure.is_explained:
-        say(failure, file=sys.stderr)
+        say(str(failure), file=sys.stderr)
     return 1 if failure.code < 0 else failure.code
 
 

@@ -33,7 +33,7 @@ from hpctrain.collectives import array_steps
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NodeCollectives
 from hpctrain.comm.background import Condition, Task
-from hpctrain.comm.backoff import Backoff
+from hpctrain.comm.backoff import Backoff, work_while_waiting
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.compat.horovod.names import OperationNames
 from hpctrain.compat.horovod.sums import ArraySums, ScaleFactors, Summand, in_batches
@@ -162,6 +162,7 @@ class Negotiation:
 
     def has_ended(self, operation: Operation) -> bool:
         """Whether `wait` would return immediately."""
+        work_while_waiting()
         has_ended = operation.task is not None and operation.task.test()
         if has_ended:
             self.names.release(operation.said.name, operation)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import numpy as np
 import tensorflow as tf
 
+from hpctrain.comm.background import HOW_TO_GET_THREADS, limited_thread_level
 from hpctrain.compat.horovod import blocking
 from hpctrain.compat.horovod.barrier_join import barrier as barrier
 from hpctrain.compat.horovod.barrier_join import join as join
@@ -33,6 +34,7 @@ from hpctrain.compat.horovod.process_sets import start_timeline as start_timelin
 from hpctrain.compat.horovod.process_sets import stop_timeline as stop_timeline
 from hpctrain.compat.horovod.process_sets import world_group
 from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction, named_op
+from hpctrain.errors import EnvironmentProblem
 
 T = TypeVar("T")
 Tensors = Sequence[Any]
@@ -267,6 +269,10 @@ def _on_host(compute: Callable[[list[np.ndarray]], list[np.ndarray]], tensors: T
     wide = [tf.cast(its, tf.float32) if its.dtype in _HALVES else its for its in tensors]
     if tf.executing_eagerly():
         results = [tf.convert_to_tensor(array) for array in compute([np.array(its) for its in wide])]
+    elif level := limited_thread_level():
+        raise EnvironmentProblem(
+            f'TensorFlow runs a graph in several threads, and MPI\'s thread level is "{level}": {HOW_TO_GET_THREADS}'
+        )
     else:
         results = tf.numpy_function(
             lambda *arrays: compute([*map(np.array, arrays)]), wide, [its.dtype for its in wide]
