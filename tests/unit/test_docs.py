@@ -16,6 +16,7 @@ import hpctrain
 from hpctrain.__main__ import main
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
+from hpctrain.new import KINDS
 
 ROOT = Path(__file__).parents[2]
 PAGES = [
@@ -125,6 +126,18 @@ def test_every_command_is_in_the_list_of_commands(capsys: pytest.CaptureFixture[
     named = {name for page in PAGES for name in re.findall(r"python -m hpctrain\.(\w+)(?![.\w])", page.read_text())}
     main(["--help"])
     assert named <= set(re.findall(r"^  (\w+)  ", capsys.readouterr().out, re.MULTILINE))
+
+
+@each_page
+def test_commands_need_no_checkout(page: Path) -> None:
+    """An installed package has no jobs/, examples/ or slurm/: `hpctrain new` writes what a page uses of them."""
+    written = set(re.findall(r"hpctrain new (?:job|site|example) (\w+)", page.read_text()))
+    packaged = {name for templates in KINDS.values() for name in templates.names()}
+    assert written - {"NAME"} <= packaged
+    if page.name == "README.md" or "howto" in page.parts:
+        for text in fences(page, *COMMANDS):
+            assert not re.findall(r"[ =](?:jobs/|examples[/.]|slurm/(?!test_cluster))\S+", text)
+            assert set(re.findall(r" (\w+)\.(?:toml|py)\b", text)) & packaged <= written
 
 
 def test_readme_is_short() -> None:
