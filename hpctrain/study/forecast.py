@@ -27,7 +27,7 @@ from hpctrain.costs.cost_model import Case, StepTime, in_words
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import NODES_OF_THEIR_OWN, Allocation, Machine
-from hpctrain.deprecated import renamed_in
+from hpctrain.deprecated import renamed_in, warn
 from hpctrain.errors import SettingsError
 from hpctrain.study.fit import Fit
 
@@ -49,6 +49,11 @@ class Scaling(enum.Enum):
     def global_batch(self, batch: float, world_size: int) -> float:
         """Samples of a step; `batch` as in `batch_per_rank`."""
         return batch if self is Scaling.STRONG else batch * world_size
+
+    def efficiency(self, first: np.ndarray, seconds: np.ndarray, growth: float) -> np.ndarray:
+        """Deprecated: of steps of `seconds` in a world `growth` times as large as one in which they take `first`."""
+        warn("Scaling.efficiency", "the function growth")
+        return first / (seconds * growth) if self is Scaling.STRONG else first / seconds
 
 
 def growth(first: tuple[int, float], larger: tuple[int, float]) -> float:

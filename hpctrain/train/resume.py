@@ -17,7 +17,8 @@ from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.formatting import listed
 from hpctrain.job.record import JobRecord
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Data, Job
+from hpctrain.job.unused import missing_kind
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
 from hpctrain.parallel.distribution import Distribution
@@ -77,7 +78,7 @@ def job_to_continue(job: Job, record: JobRecord | None, checkpoint: Checkpoint, 
             decay = {"weight_decay": 0.0} if job.optimizer.weight_decay == "auto" else {}
             return now.model_copy(update={"optimizer": job.optimizer.model_copy(update=decay)})
         before = as_first_release(record.job().data.model_copy(update={"path": job.data.path}))
-        _check_position(*({name: getattr(data, name) for name in _PREPARED_BY} for data in (before, now.data)))
+        _check_position(before.model_dump(), _prepared_by(now.data))
         return now
 
     ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
@@ -171,8 +172,14 @@ def position_keys(job: Job, batch_size: int, num_samples: int) -> dict[str, Any]
         "split_seed": data.split_seed,
         "test_fraction": data.test_fraction,
         "optimizer": job.optimizer.name,
-        **{name: getattr(data, name) for name in _PREPARED_BY},
+        **_prepared_by(data),
     }
+
+
+def _prepared_by(data: Data) -> dict[str, Any]:
+    """Those of `_PREPARED_BY` that have an effect on these data."""
+    values = {f"data.{key}": value for key, value in data}
+    return {key: values[f"data.{key}"] for key in _PREPARED_BY if not missing_kind(f"data.{key}", values.get)}
 
 
 def _check_position(state: Mapping[str, Any], here: Mapping[str, Any]) -> None:
