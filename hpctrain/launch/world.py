@@ -27,6 +27,7 @@ from hpctrain.launch.environment import (
 from hpctrain.launch.mismatch import check_before_start, check_world
 from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.startup import Startup
+from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
 
 if TYPE_CHECKING:
@@ -301,7 +302,7 @@ def init(
     world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm, settings["thread_level"])
     _HERE[:] = [_Joined(world.group, world.comm, world.watchdog, settings)]
     for note in notes_on_override():  # else a forgotten variable would make copies of a script without a word
-        print(f"hpctrain: {note}", file=sys.stderr)
+        say(f"hpctrain: {note}", file=sys.stderr)
     world.watchdog.record_to_temporary_file()
     world.watchdog.watch_peers(world.group.node_comm, partial(end_for_lost_rank, comm=world.comm))
     _HERE[0].watch_stalls()
