@@ -50,6 +50,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         script = render(batch, site)
         say(script, end="")
         _warn(early_signal_warning(batch))
+        if any(option.startswith("--signal") for option in site.options):
+            _warn("the option --signal has no effect: the script needs its own; set its time with --warn-seconds")
         if given.dry_run:
             return 0
         return _submit(batch, site, script, given.follow)

@@ -161,8 +161,6 @@ def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
         for name, instead in _SAID_ELSEWHERE.items():
             if re.match(name, option):
                 raise InputError(f'"{option}": the run directory and the log depend on it, so set it with {instead}')
-        if re.match(r"--signal\b", option):
-            raise InputError(f'"{option}": the script needs its own signal; set its time with --warn-seconds')
         yield option
     # B: sends the signal only to this shell. Under mpirun the other processes include daemons, which a signal would
     # end.

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpctrain import submit
 from hpctrain.errors import InputError
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, launcher, log_pattern, render, sbatch_arguments
@@ -247,13 +248,20 @@ def test_a_launcher_with_options(written: str, command: str) -> None:
         ("qos=a", "is not an option for sbatch"),
         ("", "is not an option"),
         ("--array=0-3", "set it with --array"),
-        ("--signal=TERM@30", "set its time with --warn-seconds"),
         ("-J other", "set it with run.name"),
     ],
 )
 def test_what_is_no_option_is_refused(option: str, message: str) -> None:
     with pytest.raises(InputError, match=message):
         render(SlurmResources(), Site(options=[option]))
+
+
+def test_a_signal_of_the_user_gets_a_warning(capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    assert submit.main(["model.engine=numpy", "--option=--signal=TERM@30", "--dry-run"]) == 0
+    script, warnings = capsys.readouterr()
+    assert script.index("--signal=TERM@30") < script.index("--signal=B:USR1@")  # sbatch takes the last
+    assert "--signal has no effect" in warnings
 
 
 def test_what_cannot_be_told_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
