@@ -1,0 +1,156 @@
+"""Makes tests/releases/COMMIT/ from git history: what a release offered, and what it stored.
+
+    python scripts/make_release_fixtures.py 3835b1a ef529ebf
+
+    surface.json     see tests/releases/public_surface.py
+    tuning.json      a tuning file
+    project/         data; run-NAME/, stopped after 4 steps; study/, which lacks its run on two ranks
+    continued/       the weights that the release itself reaches after 8 steps, and in that run of the study
+
+Needs the development environment, with its MPI. Paths and the host name are replaced, and logs are left out.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pyarrow
+import pyarrow.parquet
+
+REPOSITORY = Path(__file__).resolve().parents[1]
+FIRST = "3835b1a"
+SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
+MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
+HOUSES = "data.source=csv data.path=houses.csv"
+OF_ALL = {
+    "table": f"{MLP} {HOUSES} optimizer.name=adamw",
+    "archive": f"{SMALL} data.source=npy data.path=images.npz model.channels=[2] model.hidden=[]",
+    "parquet": f"{MLP} data.source=parquet data.path=rows.parquet",
+    "netcdf": f"{MLP} data.source=hdf5 data.path=sea.nc",
+    "torch": "model.channels=[2] model.hidden=[] training.dtype=float64 training.batch_size=8",
+    "text": f"{SMALL} data.source=text data.path=houses.csv data.context=4 model.kind=transformer model.width=2 "
+    "model.heads=1 model.layers=1 optimizer.name=sgd",
+    "compressed": f"{MLP} {HOUSES} run.local_ranks=2 parallel.compression=top_k parallel.compression_ratio=0.3",
+    "diloco": f"{MLP} {HOUSES} run.local_ranks=2 parallel.strategy=diloco parallel.sync_every=3",
+    "servers": f"{MLP} {HOUSES} run.local_ranks=2 parallel.strategy=parameter_server parallel.num_servers=2",
+}
+OF_FIRST = {"sgd": f"{MLP} {HOUSES} optimizer.name=sgd optimizer.momentum=0.5 model.heads=2 data.features=['0','area']"}
+OF_LATER = {
+    "autoencoder": f"{SMALL} {HOUSES} model.kind=autoencoder model.hidden=[2]",
+    "pipeline": f"{MLP} {HOUSES} run.local_ranks=2 parallel.pipeline=2 parallel.cut=[2]",
+}
+STUDY_JOB = """\
+[data]
+source = "csv"
+path = "houses.csv"
+[model]
+kind = "mlp"
+hidden = [3]
+engine = "numpy"
+[training]
+batch_size = 8
+dtype = "float64"
+[optimizer]
+name = "adamw"
+lr = 0.05
+"""
+
+
+def write_data(folder: Path) -> None:
+    """Files that releases read by different rules."""
+    random = np.random.default_rng(0)
+    numbers, labels = random.normal(size=(30, 3)).round(2), np.arange(30) % 3
+    rows = "".join(f"{row},{area},{target},{price}\n" for row, (area, target, price) in enumerate(numbers))
+    (folder / "houses.csv").write_text(f",area,target,price\n{rows}")
+    images = random.integers(0, 16, (30, 5, 5, 3), np.uint8)
+    np.savez(folder / "images.npz", x_train=images[:24], y_train=labels[:24], x_test=images[24:], y_test=labels[24:])
+    columns = {"a": numbers[:, 0], "label": labels, "__index_level_0__": np.arange(30)}
+    pyarrow.parquet.write_table(pyarrow.table(columns), folder / "rows.parquet")
+    with h5py.File(folder / "sea.nc", "w") as file:
+        file["time"], file["label"] = np.arange(30.0), labels
+        file["time"].make_scale("time")
+        file["depth"] = (numbers[:, 0] * 40).astype(np.int8)
+        file["depth"].attrs.update({"scale_factor": 0.5, "add_offset": 3.0, "_Unsigned": "true"})
+        for name in ("depth", "label"):
+            file[name].dims[0].attach_scale(file["time"])
+    (folder / "job.toml").write_text(STUDY_JOB)
+
+
+def make(commit: str, work: Path) -> None:
+    """Write the fixtures of a commit; `work` is an empty folder."""
+    code, project, continued = work / "code", work / "out" / "project", work / "out" / "continued"
+    for folder in (code, project, continued):
+        folder.mkdir(parents=True)
+    archive = subprocess.run(["git", "archive", commit], cwd=REPOSITORY, check=True, capture_output=True).stdout
+    subprocess.run(["tar", "x"], input=archive, cwd=code, check=True)
+
+    def python(*arguments: str, ranks: int = 0) -> str:
+        launcher = [str(Path(sys.executable).with_name("mpirun")), "-n", str(ranks)] if ranks else []
+        command, environment = [*launcher, sys.executable, *arguments], {**os.environ, "PYTHONPATH": str(code)}
+        return subprocess.run(command, cwd=project, env=environment, check=True, stdout=subprocess.PIPE).stdout.decode()
+
+    def keep_weights(run: Path, name: str) -> None:
+        newest = max(run.glob("checkpoints/step-*"))
+        if commit == FIRST:
+            shutil.copy(newest / "model.safetensors", continued / f"{name}.safetensors")
+        else:
+            python("-m", "hpctrain.checkpoint", "export", str(newest), str(continued / f"{name}.safetensors"))
+        shutil.rmtree(run)
+
+    surface = python(str(REPOSITORY / "tests/releases/public_surface.py"), "record", str(code))
+    (work / "out" / "surface.json").write_text(surface)
+    write_data(project)
+    for name, settings in {**OF_ALL, **(OF_FIRST if commit == FIRST else OF_LATER)}.items():
+        train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
+        python(*train, f"run.dir=run-{name}", "training.max_steps=4")
+        shutil.copytree(project / f"run-{name}", project / "copy")
+        python(*train, "run.dir=copy", "run.resume=auto", "training.max_steps=8")
+        keep_weights(project / "copy", name)
+        for left_out in ("environment.json", "run.json", "steps.npz"):
+            (project / f"run-{name}" / left_out).unlink()
+    study = ("--ranks", "1,2", "--mode", "strong", "--repeats", "1", "--steps", "8", "--out", "study")
+    python("-m", "hpctrain.study", "job.toml", *study)
+    keep_weights(project / "study/runs/strong-2-ranks-1", "study")
+    for path in [*project.glob("study/runs/*/checkpoints"), *project.glob("study/figures"), *project.rglob("logs")]:
+        shutil.rmtree(path)
+    for pattern in ("*.png", "report.*", "results.csv", ".lock"):
+        for path in [*project.rglob(pattern)]:
+            path.unlink()
+    bench = ("collectives", "--sizes", "4,4096", "--ops", "all_reduce", "--repeats", "3")
+    python("-m", "hpctrain.bench", *bench, "--out", str(work / "out" / "tuning.json"), ranks=2)
+    remove_traces(work / "out", {str(project): "/old/project", sys.prefix: "/old/venv", str(work): "/old"})
+    shutil.rmtree(REPOSITORY / "tests/releases" / commit, ignore_errors=True)
+    shutil.copytree(work / "out", REPOSITORY / "tests/releases" / commit)
+
+
+def remove_traces(folder: Path, paths: dict[str, str]) -> None:
+    """Replace the paths, variables and name of this machine. Checkpoints have none."""
+    for path in folder.rglob("environment.json"):
+        facts = json.loads(path.read_text())
+        facts["variables"] = {}
+        for node in facts["nodes"]:
+            node.update(name="node", boot="")
+        path.write_text(json.dumps(facts, indent=1))
+    for path in folder.rglob("*.json"):
+        text = before = path.read_text()
+        for here, there in paths.items():
+            text = text.replace(here, there)
+        text = re.sub(rf'"{re.escape(socket.gethostname())}"', '"node"', text)
+        if text != before:
+            path.write_text(text)
+
+
+if __name__ == "__main__":
+    for release in sys.argv[1:]:
+        with tempfile.TemporaryDirectory() as temporary:
+            make(release, Path(temporary).resolve())
