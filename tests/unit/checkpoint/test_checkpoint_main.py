@@ -98,7 +98,7 @@ def test_bad_input(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
         assert words in told.err
         assert told.err.count("\n") == 1
         assert not told.out
-    for arguments in ([], [str(run_dir)], ["export", str(run_dir)], ["list"]):
+    for arguments in ([], ["list", "a", "b"], ["export", str(run_dir)], ["list"]):
         with pytest.raises(SystemExit) as stop:
             main(arguments)
         assert stop.value.code == 2
