@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+import unicodedata
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from importlib import resources
@@ -134,8 +135,10 @@ def _read(path: Path) -> str:
     except FileNotFoundError:
         raise SettingsError(f"job file {path} not found (in {Path.cwd()}){_others(path)}") from None
     except UnicodeDecodeError as error:
-        byte = error.object[error.start]
-        raise SettingsError(f"job file {path} is not UTF-8 text: byte {error.start} is {byte:#x}") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        is_wide = error.object.startswith((b"\xff\xfe", b"\xfe\xff"))  # as PowerShell writes files
+        found = "it is UTF-16" if is_wide else f"line {line} has the byte {error.object[error.start]:#x}"
+        raise SettingsError(f"job file {path} is not UTF-8 text: {found}; save it as UTF-8") from None
     except OSError as error:
         raise SettingsError(f"job file {path} cannot be read: {error.strerror}") from None
 
@@ -162,6 +165,10 @@ def _parse(name: str, text: str) -> Tables:
         line, column = (int(found[1]), int(found[2])) if found else (len(lines), len(lines[-1]) + 1)
         shown = lines[min(line, len(lines)) - 1].strip()
         hint = '; text must be in quotes: key = "text"' if reason == "Invalid value" else ""
+        if pasted := re.search(
+            "[\u00a0\u200b\u2013\u2018\u2019\u201c-\u201e\u2212]", lines[min(line, len(lines)) - 1][column - 1 : column]
+        ):
+            hint = f"; it has a {unicodedata.name(pasted[0]).lower()}, as from a web page: type the line again"
         raise SettingsError(f"{name}, line {line}, column {column}: not TOML: {reason}: {shown}{hint}") from None
     except ValueError:
         raise SettingsError(f"{name}: a number has thousands of digits (see docs/limits.md)") from None
