@@ -38,6 +38,7 @@ _SHOWN_CHARACTERS = 60
 _HEAD_BYTES = 256 * 2**10
 _HEAD_RECORDS = 200
 _EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
+_TOTAL = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal|average|mean):?", re.IGNORECASE)
 _SPECIAL = re.compile(r"[^-+.eE0-9]")
 _TARGET_NAMES = ("label", "labels", "target")
 _IN_FOLDERS = re.compile(r"part-.*|.*\.(csv|tsv)(\.\w+)?", re.IGNORECASE)  # names of files; Spark's begin with "part-"
@@ -82,7 +83,7 @@ class Csv(Source):
         self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
         self.input_shape = (len(chosen.features),)
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
-        facts += [*self._find_number_format(options, head), *chosen.notes]
+        facts += [*self._find_number_format(options, head), *self._on_totals(), *chosen.notes]
         self.notes = (*content.notes, f"{path}: {'; '.join(facts)}")
 
     def __len__(self) -> int:
@@ -148,6 +149,14 @@ class Csv(Source):
         is_open = not (found or usual) and self._delimiter == ";"
         example = next((cell for cell in cells if "." in cell and is_ambiguous(cell)), "") if is_open else ""
         return [f'"{example}" is read with a decimal point; if it has thousands, set data.decimal=","'] * bool(example)
+
+    def _on_totals(self) -> list[str]:
+        """A note if the last sample seems to be the sum of the others, as spreadsheets add it."""
+        last = len(self._index) - 1
+        words = [cell for cells in self._whole(np.array([last])) for cell in cells if _TOTAL.fullmatch(cell.strip())]
+        if not words or last <= self._first:
+            return []
+        return [f'line {self._index.line(last):,} ("{words[0]}") is used as a sample: remove it if it holds sums']
 
     def _read_head(self, options: SourceOptions) -> tuple[list[str], list[str]]:
         """The names of the columns, and a description of their origin.

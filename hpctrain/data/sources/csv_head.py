@@ -65,12 +65,14 @@ def count_titles(records: Sequence[Sequence[str]], width: int) -> int:
     above, below = records[:first], records[first + 1 :]
     if width > 2 and all(len(cells) == 1 for cells in above):
         return first
+    # R writes the names of all columns but the first, so they have fewer cells than the sample below them.
+    is_of_r = len(above[-1]) == width - 1 and all(map(is_word, above[-1]))
     has_numbers = any(is_number(cell) for cells in below for cell in cells)
+    if is_of_r and (not has_numbers or any(map(is_number, records[first]))):
+        return first - 1
     if (has_numbers or all(len(cells) != width for cells in above)) and has_names(records[first], below):
         return first
-    # The names of all columns but the first, as R writes them, have fewer cells than the sample below them.
-    names = records[first - 1]
-    return first - 1 if len(names) == width - 1 and all(map(is_word, names)) else 0
+    return first - 1 if is_of_r else 0
 
 
 def has_names(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | None:

@@ -13,6 +13,7 @@ import numpy as np
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.arrays import ArraySource, array_source, choose_arrays
 from hpctrain.data.sources.files import Place, existing_file, opened, reading
+from hpctrain.data.sources.hdf5_virtual import VirtualRows, check_files, has_many_files
 from hpctrain.data.sources.names import TARGET_NAMES, Names, shown
 from hpctrain.data.sources.netcdf import Coding, Variables
 from hpctrain.data.sources.source import SourceOptions, import_for
@@ -49,14 +50,17 @@ class HdfRows:
     def __init__(
         self, dataset: Any, path: Place, is_text: bool, conventions: str = "all", is_target: bool = False
     ) -> None:
-        self._path, self._dataset = path, dataset.asstr("utf-8") if is_text else dataset
+        self._path, self._dataset = path, dataset
+        if dataset.is_virtual:
+            check_files(dataset, path)
+        self._virtual = VirtualRows(dataset) if dataset.is_virtual and has_many_files(dataset) else None
+        # The classic data model of netCDF has no strings.
         self._are_letters = conventions == "all" and dataset.dtype == "S1" and len(dataset.shape or ()) == 2
         self.shape: tuple[int, ...] = dataset.shape[:1] if self._are_letters else dataset.shape
         self.dtype: np.dtype = np.dtype(np.str_) if is_text else dataset.dtype
         self._coding = Coding.of(dataset, conventions) if self.dtype.kind in "iuf" else None
         self.has_gaps = bool(self._coding and self._coding.has_gaps)
-        if self._are_letters:  # the classic data model has no strings
-            self._dataset = dataset
+        self._is_text = is_text and not self._are_letters
         if self._coding:
             self.dtype = np.dtype(np.float64) if self._coding.is_packed else self._coding.dtype
         if self.has_gaps and not is_target:
@@ -83,9 +87,17 @@ class HdfRows:
         wanted, places = np.unique(rows, return_inverse=True)
         first, stop = int(wanted[0]), int(wanted[-1]) + 1
         with reading(f"{self._path}: rows {first} to {stop - 1}"), _nothing_collected():
-            if stop - first <= _DENSE * len(wanted):
-                return np.asarray(self._dataset[first:stop][rows - first])
-            return np.asarray(self._dataset[wanted][places])
+            blocks = self._virtual.blocks(wanted) if self._virtual else [(self._dataset, wanted)]
+            parts = [_rows_of(dataset.asstr("utf-8") if self._is_text else dataset, some) for dataset, some in blocks]
+        return (parts[0] if len(parts) == 1 else np.concatenate(parts))[places]
+
+
+def _rows_of(dataset: Any, rows: Indices) -> np.ndarray:
+    """Distinct ascending rows."""
+    first, stop = int(rows[0]), int(rows[-1]) + 1
+    if stop - first == len(rows):
+        return np.asarray(dataset[first:stop])
+    return np.asarray(dataset[first:stop][rows - first] if stop - first <= _DENSE * len(rows) else dataset[rows])
 
 
 def open_source(options: SourceOptions) -> ArraySource:
@@ -113,15 +125,16 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
         if datasets[name] is None:
             link = file.get(name, getlink=True)
             place = f"{getattr(link, 'filename', '')} {link.path}".strip()
-            raise DataError(
-                f'{path}: "{name}" is a link to {place}, which does not exist: select other datasets with data.features'
-            )
+            problem = "does not exist: select other datasets with data.features"
+            if hasattr(link, "filename") and (path.parent / link.filename).is_file():
+                problem = "cannot be opened: it may lack the dataset, or there are more linked files than ulimit -n"
+            raise DataError(f'{path}: "{name}" is a link to {place}, which {problem}')
         return datasets[name]
 
     def load(name: str) -> HdfRows:
         dataset = existing(name)
         is_text = h5py.check_string_dtype(dataset.dtype) is not None
-        with reading(f'{path}: the netCDF attributes of "{name}"'):
+        with reading(f'{path}: the description of "{name}"'):
             return HdfRows(dataset, path, is_text, options.netcdf, is_target=name == chosen.target)
 
     coordinates = variables.coordinates if variables else ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -88,7 +89,7 @@ def open_source(options: SourceOptions) -> Text:
     files = [path] if path.is_file() else visible_files(path)
     if not files:
         raise DataError(f"{path} holds no files")
-    contents = {}
+    contents, notes = {}, []
     for file in files:  # among many files, only those with the name of an archive are checked
         may_be = file.suffix.lower() in _PACKED or (len(files) == 1 and isinstance(file, Path))
         if may_be and num_bytes(file):
@@ -96,4 +97,8 @@ def open_source(options: SourceOptions) -> Text:
             check_format(file, content, "text")
             if is_compressed:
                 contents[file] = content
-    return Text(str(path), files, options.context, contents)
+            if content[:2].tobytes() in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
+                notes.append(f"{file} is in UTF-16, and the model learns its bytes: save it as UTF-8")
+    text = Text(str(path), files, options.context, contents)
+    text.notes += tuple(notes[:1])
+    return text
