@@ -60,3 +60,20 @@ def test_shared_arrays_hold_no_files(group: Group, per: str) -> None:
     arrays = [group.shared_array(3, per=per) for _ in range(20)]
     assert num_open() <= before
     assert not np.any(arrays)
+
+
+@pytest.mark.min_ranks(2)
+def test_buckets_between_nodes_share_the_memory_of_their_marks(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.parallel.gradient_sync.node_shared._MARKS", 2)
+    nodes = Group(SeveralNodes(group.comm))
+    model = torch.nn.ParameterList(torch.zeros(16) for _ in range(5))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    hpctrain.distribute(model, optimizer, group=nodes, bucket_bytes=64, gradient_sync="node_shared")
+    for _ in range(2):
+        optimizer.zero_grad()
+        sum((number + group.rank) * weights.sum() for number, weights in enumerate(model)).backward()
+        optimizer.step()
+    hpctrain.close(model)
+    nodes.close()
+    for number, weights in enumerate(model):
+        torch.testing.assert_close(weights.detach(), torch.full((16,), 1.0 - 2 * number - group.size))
