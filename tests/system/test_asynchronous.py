@@ -157,4 +157,4 @@ def test_who_goes_on_with_other_ranks_or_without_servers_has_the_state_of_their_
     expected = train("alone", 10, 1)
     train("parts", 4, 2, "parallel.strategy=parameter_server", "parallel.num_servers=2")
     train("parts", 7, 3, *SERVERS)
-    np.testing.assert_allclose(train("parts", 10, 2), expected, rtol=1e-4, atol=1e-6)
+    np.testing.assert_allclose(train("parts", 10, 2, "parallel.strategy=all_reduce"), expected, rtol=1e-4, atol=1e-6)

@@ -25,9 +25,9 @@ class Run(Section):
     )
     resume: FilePath = Field(
         "no",
-        description='"no"; "auto": continue from the newest complete checkpoint in run.dir (if run.dir is empty: '
+        description='"no"; "auto": continue from the newest complete checkpoint in run.dir (without run.dir: '
         "in the newest run directory of this job), or start from the beginning if there is none; or the path of a "
-        "checkpoint",
+        "checkpoint. Settings that are not given are those of the continued run",
     )
     seed: int = Field(
         0, ge=0, lt=2**32, description="key of all random numbers: initial weights, order of samples, dropout"
