@@ -21,6 +21,7 @@ _SOURCES_BY_ENDING = {
     ".parquet": "parquet",
     ".h5": "hdf5",
     ".hdf5": "hdf5",
+    ".nc": "hdf5",
     ".txt": "text",
 }
 

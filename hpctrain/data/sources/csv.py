@@ -34,6 +34,7 @@ from hpctrain.data.targets import is_number
 from hpctrain.errors import DataError
 
 _CELLS_AT_ONCE = 2**18
+_ROWS_AT_ONCE = 8192  # with more lists, Python's garbage collection takes longer than the parsing
 _SHOWN_CHARACTERS = 60
 _HEAD_BYTES = 256 * 2**10
 _HEAD_RECORDS = 200
@@ -221,7 +222,7 @@ class Csv(Source):
 
     def _chunks(self, rows: Indices) -> Iterator[tuple[slice, list[list[str]]]]:
         """The cells of these samples in pieces of bounded size, each with its place in `rows`."""
-        step = max(_CELLS_AT_ONCE // self._width, 1)
+        step = min(max(_CELLS_AT_ONCE // self._width, 1), _ROWS_AT_ONCE)
         for start in range(0, len(rows), step):
             yield slice(start, start + step), self._samples(rows[start : start + step])
 

@@ -29,7 +29,7 @@ def check_files(dataset: Any, path: Place) -> None:
             continue
         if not isinstance(path, Path):
             raise DataError(f'{path}: "{dataset.name}" is a virtual dataset: copy its files to a local folder')
-        folders = (*prefixes, "", path.parent, path.resolve().parent)
+        folders = (*map(Path, prefixes), Path(), path.parent, path.resolve().parent)
         relative = Path(name).name if Path(name).is_absolute() else name
         if not any(os.access(file, os.R_OK) for file in (name, *(Path(folder, relative) for folder in folders))):
             raise DataError(f'{path}: "{dataset.name}" has values in {name}, which does not exist or cannot be read')

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 from hpctrain.data.sources.hdf5 import open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
+from hpctrain.job.record import read_record
 
 Open = Callable[..., Any]
 FIELDS, CODED = (str(Path(__file__).parent / "netcdf" / name) for name in ("fields.nc", "coded.nc"))
@@ -63,6 +65,12 @@ def test_the_conventions_can_be_limited() -> None:
     assert read(CODED, features=features, netcdf="none")[0][2].tolist() == [-1, -1, 10]
     assert read(CODED, netcdf="packing")[0].shape == (4, 7)  # with the dimension
     assert read(CODED)[0].shape == (4, 6)
+
+
+@pytest.mark.parametrize(("recorded", "conventions"), [({}, "none"), ({"header": "auto"}, "packing")])
+def test_a_run_of_a_release_keeps_its_conventions(tmp_path: Path, recorded: dict[str, str], conventions: str) -> None:
+    (tmp_path / "job.json").write_text(json.dumps({"data": {"source": "hdf5", "path": CODED, **recorded}}))
+    assert read_record(tmp_path / "job.json").job().data.netcdf == conventions
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from PIL import Image
 
 from hpctrain.data.open import OpenedData, has_test_data, open_data, sample_shape
 from hpctrain.errors import DataError
+from hpctrain.job.record import read_record
 from hpctrain.job.settings import Data
 
 VALUES = np.arange(18.0).reshape(6, 3) + 0.5
@@ -96,6 +98,14 @@ def test_images_and_arrays_without_labels(tmp_path: Path) -> None:
     for source, name in (("images", ""), ("idx", "images-idx3"), ("npy", "scans.npy"), ("npy", "keras.npz")):
         assert inputs(source=source, path=str(tmp_path / name)) == pixels[:, None].tolist()
     assert opened(source="npy", path=str(tmp_path / "keras.npz")).test is not None
+
+
+def test_a_run_that_was_recorded_with_a_target_keeps_it(tmp_path: Path) -> None:
+    table = write("csv", tmp_path, dict(zip("abc", VALUES.T, strict=True)))
+    record = {"data": {**table, "header": "auto"}, "model": {"kind": "autoencoder"}, "training": {"loss": "auto"}}
+    (tmp_path / "job.json").write_text(json.dumps(record))
+    labelled = read_record(tmp_path / "job.json").job().data.labelled
+    assert inputs(**table, labelled=labelled) == VALUES[:, :2].tolist()
 
 
 def test_other_models_need_labels(open_one: Callable[..., Any], tmp_path: Path) -> None:
