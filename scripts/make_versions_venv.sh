@@ -30,8 +30,8 @@ oldest)
     "$venv/bin/python" -m pip install -c "$venv/constraints.txt" -e ".[mpi,$extras]"
     ;;
 newest)
-    on_conda_forge python h5py # whose wheels for a new Python come late
-    "$venv/bin/python" -m pip install -e ".[mpi,$extras]"
+    on_conda_forge python hdf5 # wheels of h5py for a new Python come late: until then pip builds it
+    HDF5_DIR=$venv/conda "$venv/bin/python" -m pip install -e ".[mpi,$extras]"
     ;;
 system-mpi)
     mpirun=$(command -v mpirun) || {
