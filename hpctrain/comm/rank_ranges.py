@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 def ranges(ranks: Iterable[int]) -> str:
     """The ranks as runs of equal steps, the steps of 1 left out."""
-    left, parts = sorted(set(ranks)), []
-    while left:
-        run = _first_run(left)
-        del left[: len(run)]
+    ordered, parts, done = sorted(set(ranks)), [], 0
+    while done < len(ordered):
+        run = _run_from(ordered, done)
+        done += len(run)
         step = run[1] - run[0] if len(run) > 1 else 1
         parts.append(f"{run[0]}" if len(run) == 1 else f"{run[0]}-{run[-1]}" + (f":{step}" if step > 1 else ""))
     return ",".join(parts)
@@ -32,10 +32,10 @@ def named(ranks: Iterable[int]) -> str:
     return f"rank{'' if words.isdecimal() else 's'} {words.replace(',', ', ')}"
 
 
-def _first_run(ranks: list[int]) -> list[int]:
-    """The longest arithmetic sequence at the beginning; with a step larger than 1 it needs at least three ranks."""
-    step = ranks[1] - ranks[0] if len(ranks) > 1 else 1
-    length = 1
-    while length < len(ranks) and ranks[length] - ranks[length - 1] == step:
-        length += 1
-    return ranks[: length if step == 1 or length > 2 else 1]
+def _run_from(ranks: list[int], first: int) -> list[int]:
+    """The longest arithmetic sequence from this position; with a step larger than 1 it needs at least three ranks."""
+    end = first + 1
+    step = ranks[end] - ranks[first] if end < len(ranks) else 1
+    while end < len(ranks) and ranks[end] - ranks[end - 1] == step:
+        end += 1
+    return ranks[first : end if step == 1 or end - first > 2 else first + 1]

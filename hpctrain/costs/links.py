@@ -115,7 +115,7 @@ def link_of(text: str) -> Link:
         alpha, rate = (float(found[name]) for name in ("alpha", "rate")) if found else (0.0, 0.0)
     except ValueError:
         found, rate = None, 0.0
-    if found is None or not rate:
+    if found is None or not (1e-9 <= rate <= 1e15 and alpha <= 1e15):
         raise SettingsError(
             f'unknown link "{text}"; available: {", ".join(LINKS)}, or give figures such as "2us,24GB/s"'
         )

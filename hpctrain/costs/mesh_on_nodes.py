@@ -48,7 +48,8 @@ class MeshOnNodes:
     @cached_property
     def sharing(self) -> tuple[int, ...]:
         """For each stage, the ranks on each node with the same part of it."""
-        return tuple(min(on_one_node(ranks, self.ranks_per_node) for ranks in stage) for stage in self.holders)
+        per_node = self.ranks_per_node
+        return tuple(min(on_one_node(alike[0], per_node) for alike in self._alike(stage)) for stage in self.holders)
 
     @cached_property
     def allocations(self) -> Mapping[str, frozenset[Allocation]]:
@@ -56,18 +57,51 @@ class MeshOnNodes:
         return {axis: frozenset(self._allocations(axis)) for axis in ("tensor", "domain", "experts")}
 
     def _allocations(self, axis: str) -> list[Allocation]:
+        return [self.allocation(alike[0]) for alike in self.groups(axis)]
+
+    def allocation(self, ranks: np.ndarray) -> Allocation:
+        """The distribution of these ranks over nodes."""
+        return Allocation(len(ranks), on_one_node(ranks, self.ranks_per_node))
+
+    def groups(self, axis: str) -> list[np.ndarray]:
+        """The groups of ranks that differ only on an axis: an array (groups, ranks) for each way to lie on nodes."""
         names = [name for name, _ in self.axes]
-        degree = dict(self.axes).get(axis, 1)
         groups = self._ranks(*(name for name in names if name != axis), *([axis] if axis in names else []))
-        groups = groups.reshape(-1, degree)
-        alike = np.unique(groups - groups[:, :1] // self.ranks_per_node * self.ranks_per_node, axis=0)
-        return [Allocation(degree, on_one_node(ranks, self.ranks_per_node)) for ranks in alike]
+        return self._alike(groups.reshape(-1, dict(self.axes).get(axis, 1)))
+
+    def _alike(self, groups: np.ndarray) -> list[np.ndarray]:
+        """Sort groups (groups, ranks), all with the same distances between their ranks, by where nodes end in them."""
+        first = groups[:, 0]
+        is_cut = first // self.ranks_per_node != groups[:, -1] // self.ranks_per_node
+        # Two groups are alike if no rank of one passes the end of its node when it is moved to the place of the other.
+        ends = np.unique(-(groups[0] - first[0]) % self.ranks_per_node)
+        kinds = np.where(is_cut, np.searchsorted(ends, first % self.ranks_per_node, side="right"), -1)
+        order = np.argsort(kinds, kind="stable")
+        return np.split(groups[order], np.flatnonzero(np.diff(kinds[order])) + 1)
+
+    def groups_on_nodes(self, groups: np.ndarray) -> np.ndarray:
+        """(nodes,): how many of these groups, (groups, ranks), have a rank on each node."""
+        nodes = np.sort(groups // self.ranks_per_node, axis=1)
+        return np.bincount(nodes[np.diff(nodes, axis=1, prepend=-1) != 0], minlength=self._num_nodes)
+
+    @property
+    def _num_nodes(self) -> int:
+        return -(-self.holders.size // self.ranks_per_node)
 
     def ways(self, source: int, dest: int) -> Mapping[tuple[int, int], int]:
         """The pairs of nodes between which replicas send from one stage to another, and the number of replicas."""
-        nodes = self.holders[[source, dest]].reshape(2, -1) // self.ranks_per_node
-        pairs, numbers = np.unique(nodes, axis=1, return_counts=True)
-        return dict(zip(map(tuple, pairs.T.tolist()), numbers.tolist(), strict=True))
+        sources, dests, numbers = self._ways(source, dest)
+        return dict(zip(zip(sources.tolist(), dests.tolist(), strict=True), numbers.tolist(), strict=True))
+
+    def most_crossing(self, source: int, dest: int) -> int:
+        """The largest of the numbers of `ways` between two different nodes; 0 if there is none."""
+        sources, dests, numbers = self._ways(source, dest)
+        return int(numbers[sources != dests].max(initial=0))
+
+    def _ways(self, source: int, dest: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        sources, dests = self.holders[[source, dest]].reshape(2, -1) // self.ranks_per_node
+        pairs, numbers = np.unique(sources * self._num_nodes + dests, return_counts=True)
+        return *np.divmod(pairs, self._num_nodes), numbers
 
     @cached_property
     def ranks_of_stages(self) -> np.ndarray:

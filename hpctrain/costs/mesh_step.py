@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import chain
 from math import inf
 from operator import add
@@ -13,16 +13,16 @@ from operator import add
 import numpy as np
 
 from hpctrain.costs.links import Link, Links
-from hpctrain.costs.mesh_on_nodes import MeshOnNodes, on_one_node
+from hpctrain.costs.mesh_on_nodes import MeshOnNodes
 from hpctrain.costs.message_schedules import Step, borders, hierarchical, naive, pairwise
 from hpctrain.costs.strategy import Strategy
-from hpctrain.costs.traffic import Allocation, Load, Traffic, traffic_of
+from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, traffic_of
 from hpctrain.errors import SettingsError
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, LayerExchange, Sum
 from hpctrain.layout.mesh import Mesh
 from hpctrain.schedules.cut import BlockCost, times_of
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.schedules.simulate import Simulation, Timeline, peak_activations
+from hpctrain.schedules.simulate import Timeline, peak_activations, simulation_of
 
 HIDDEN_SHARE = 0.5
 """Fraction of the last backward pass in which gradients can be sent: the first are complete only after a while.
@@ -136,13 +136,17 @@ class MeshStep:
         copies = together
         if parts > 2 and together < replicas:  # otherwise they are in shared memory of the node
             copies = 1 if self.strategy.gathers_once else replicas
-        kept = [sum(self.costs[index].saved_bytes for index in chunk) for chunk in self.chunks]
         return Memory(
             weights=weights / copies + self.strategy.extra_weight_copies * weights,
             gradients=weights / (replicas if parts > 1 and self.num_stages == 1 else 1),
             optimizer=sum(its.optimizer_bytes for its in self.blocks(stage)) / (replicas if parts > 0 else together),
-            activations=peak_activations(self.schedule, kept)[stage],
+            activations=self._activation_bytes[stage],
         )
+
+    @cached_property
+    def _activation_bytes(self) -> Sequence[float]:
+        kept = [sum(self.costs[index].saved_bytes for index in chunk) for chunk in self.chunks]
+        return peak_activations(self.schedule, kept)
 
     @cached_property
     def timeline(self) -> Timeline:
@@ -153,12 +157,14 @@ class MeshStep:
         ]
         times = times_of(costs, self.chunks, lambda num_bytes: 0.0)
         message = [self._message_seconds(chunk) for chunk in range(len(self.chunks) - 1)]
-        crosses = [any(source != dest for source, dest in self._ways(chunk)) for chunk in range(len(message))]
+        crosses = [*map(self._most_crossing, range(len(message)))]
         overhead = _known(self.links.between).overhead if any(crosses) else 0.0
         # of each pass of a chunk that gets its inputs from another node, or sends its outputs there
         overheads = [overhead * any(crosses[max(0, chunk - 1) : chunk + 1]) for chunk in range(len(self.chunks))]
         forward, backward = ([*map(add, its, overheads)] for its in (times.forward, times.backward_input))
-        return Simulation(self.schedule).run(replace(times, forward=forward, backward_input=backward, message=message))
+        return simulation_of(self.schedule).run(
+            replace(times, forward=forward, backward_input=backward, message=message)
+        )
 
     @property
     def _crowding(self) -> float:
@@ -172,6 +178,8 @@ class MeshStep:
         All ranks then compute more slowly by the same factor, so the order of passes does not change. Exchanges inside
         passes take no longer: links are timed while all ranks use them.
         """
+        if self.ranks_at_once >= self.ranks_per_node:
+            return self.timeline.makespan
         stages = np.repeat(range(self.num_stages), [*map(len, self.timeline.stages)])
         spans = np.array([(its.begin, its.end) for intervals in self.timeline.stages for its in intervals])
         times, places = np.unique(spans, return_inverse=True)
@@ -265,43 +273,63 @@ class MeshStep:
 
     def gradients(self) -> tuple[float, float]:
         """Bytes sent in a step to combine gradients or weights: inside the busiest node, and out of it."""
-        inside, out = defaultdict[int, float](float), defaultdict[int, float](float)
-        replicas = ((its, self._traffic(stage)) for stage, parts in enumerate(self._on_nodes.holders) for its in parts)
-        experts = ((its, self._traffic_of_experts(self._allocation(its))) for its in self._groups(self._parts_axis))
-        for ranks, traffic in (*replicas, *experts):
-            for node in {int(rank) // self.ranks_per_node for rank in ranks}:
-                inside[node] += traffic.messages.num_bytes + traffic.shared.num_bytes
-                out[node] += traffic.between.num_bytes + traffic.queued_bytes
-        return max(inside.values()), max(out.values())
+        nodes, inside, out = self._on_nodes, np.zeros(1), np.zeros(1)
+        replicas = ((parts, self._traffic(stage)) for stage, parts in enumerate(nodes.holders))
+        experts = (
+            (alike, self._traffic_of_experts(nodes.allocation(alike[0]))) for alike in nodes.groups(self._parts_axis)
+        )
+        for groups, traffic in chain(replicas, experts):
+            numbers = nodes.groups_on_nodes(groups)
+            inside = inside + numbers * (traffic.messages.num_bytes + traffic.shared.num_bytes)
+            out = out + numbers * (traffic.between.num_bytes + traffic.queued_bytes)
+        return float(inside.max()), float(out.max())
 
     def exchanged(self, axis: str) -> Mapping[tuple[int, int], float]:
         """Bytes that the ranks of "tensor", "domain" or "experts" exchange in a step: by source and destination
         node.
         """
         sent: defaultdict[tuple[int, int], float] = defaultdict(float)
-        exchanges = [each for its in self.costs for each in chain(*its.exchanges) if each.axis == axis]
-        for ranks in self._groups(axis) if exchanges else ():
-            nodes = np.array(ranks) // self.ranks_per_node
-            for step in chain.from_iterable(self._messages(each, self._allocation(ranks)) for each in exchanges):
-                for source, dest, num_bytes in zip(nodes[step.sources], nodes[step.dests], step.num_bytes, strict=True):
-                    sent[int(source), int(dest)] += float(num_bytes) * step.times * self.schedule.micro_batches
+        of_kinds: defaultdict[type[LayerExchange], float] = defaultdict(float)  # messages grow with their exchange
+        for exchange in (each for cost in self.costs for each in chain(*cost.exchanges) if each.axis == axis):
+            of_kinds[type(exchange)] += exchange.num_bytes * self.schedule.micro_batches
+        exchanges = [kind(axis, num_bytes) for kind, num_bytes in of_kinds.items()]
+        for alike in self._on_nodes.groups(axis) if exchanges else ():
+            firsts, numbers = np.unique(alike[:, 0] // self.ranks_per_node, return_counts=True)
+            of_group = self._between_nodes(exchanges, alike[0])
+            for first, number in zip(firsts.tolist(), numbers.tolist(), strict=True):
+                for (source, dest), num_bytes in of_group.items():
+                    sent[first + source, first + dest] += number * num_bytes
         return sent
+
+    def _between_nodes(self, exchanges: Sequence[LayerExchange], ranks: np.ndarray) -> Mapping[tuple[int, int], float]:
+        """Bytes of the exchanges of one group, by the distances of source and destination from its first node."""
+        nodes, places = np.unique(ranks // self.ranks_per_node, return_inverse=True)
+        sent, allocation = np.zeros((len(nodes), len(nodes))), self._on_nodes.allocation(ranks)
+        for exchange in exchanges:
+            for step in _messages(exchange, allocation, self.sums_centrally):
+                np.add.at(sent, (places[step.sources], places[step.dests]), step.num_bytes * step.times)
+        distances = (nodes - nodes[0]).tolist()
+        return {(distances[row], distances[column]): float(sent[row, column]) for row, column in np.argwhere(sent)}
 
     def _traffic(self, stage: int) -> Traffic:
         """Traffic of the replicas of a stage, or of a part of it, at the busiest rank or port."""
         allocation = Allocation(self.num_holders, self._on_nodes.sharing[stage])
-        return self.strategy.traffic(allocation, self.weight_bytes(stage))
+        return _strategy_traffic(self.strategy, allocation, self.weight_bytes(stage))
 
     def _ways(self, chunk: int) -> Mapping[tuple[int, int], int]:
         """The nodes of a chunk and of the next one, and the number of replicas with this pair."""
         source, dest = self.schedule.placement.stages[chunk : chunk + 2]
         return self._on_nodes.ways(source, dest) if source != dest else {}
 
+    def _most_crossing(self, chunk: int) -> int:
+        """The most replicas that send the outputs of a chunk from one node to the same other one."""
+        return self._on_nodes.most_crossing(*self.schedule.placement.stages[chunk : chunk + 2])
+
     def _message_seconds(self, chunk: int) -> float:
         """Seconds for the outputs of a chunk; replicas on one node share its port."""
-        between = [replicas for (source, dest), replicas in self._ways(chunk).items() if source != dest]
+        between = self._most_crossing(chunk)
         link = _known(self.links.between if between else self.links.messages)
-        return link.seconds(self.costs[self.chunks[chunk][-1]].output_bytes * max(between, default=1))
+        return link.seconds(self.costs[self.chunks[chunk][-1]].output_bytes * max(between, 1))
 
     def _sum_seconds(self, stage: int) -> float:
         """Seconds to sum the gradients of a stage.
@@ -330,30 +358,11 @@ class MeshStep:
         """Seconds of these exchanges in sequence, each on the slowest ranks. Little of it overlaps with computing."""
         return sum(
             max(
-                self._seconds(traffic_of(self._messages(its, ranks), ranks), ranks.ranks_per_node)
+                self._seconds(_exchange_traffic(its, ranks, self.sums_centrally), ranks.ranks_per_node)
                 for ranks in self._on_nodes.allocations[its.axis]
             )
             for its in exchanges
         )
-
-    def _messages(self, its: LayerExchange, ranks: Allocation) -> Iterable[Step]:
-        """The message schedule for ranks that are distributed over nodes like this."""
-        match its:
-            case AllToAll():
-                return pairwise(ranks.world_size, its.num_bytes)
-            case Borders():
-                return borders(ranks.world_size, its.num_bytes)
-            case Sum(axis="tensor") if self.sums_centrally:
-                return naive(ranks.world_size, its.num_bytes)
-        return hierarchical(ranks.world_size, its.num_bytes, ranks.ranks_per_node)
-
-    def _groups(self, axis: str) -> set[tuple[int, ...]]:
-        """Groups of ranks that differ only on this axis."""
-        return {tuple(self.mesh.group(axis, rank)) for rank in range(self.mesh.size)}
-
-    def _allocation(self, ranks: Sequence[int]) -> Allocation:
-        """The distribution of these ranks over nodes."""
-        return Allocation(len(ranks), on_one_node(np.array(ranks), self.ranks_per_node))
 
     def _seconds(self, traffic: Traffic, together: int) -> float:
         """Seconds of a schedule that runs in each group of ranks; groups on a node share its port."""
@@ -361,6 +370,28 @@ class MeshStep:
         between = Load(traffic.between.steps, (traffic.between.num_bytes + traffic.queued_bytes) * sharing)
         loads = ((links.messages, traffic.messages), (links.shared, traffic.shared), (links.between, between))
         return sum(_seconds(link, load) for link, load in loads if load.steps)
+
+
+def _messages(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool) -> Iterable[Step]:
+    """The message schedule for ranks that are distributed over nodes like this."""
+    match exchange:
+        case AllToAll():
+            return pairwise(ranks.world_size, exchange.num_bytes)
+        case Borders():
+            return borders(ranks.world_size, exchange.num_bytes)
+        case Sum(axis="tensor") if sums_centrally:
+            return naive(ranks.world_size, exchange.num_bytes)
+    return hierarchical(ranks.world_size, exchange.num_bytes, ranks.ranks_per_node)
+
+
+@lru_cache(maxsize=1024)
+def _exchange_traffic(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool) -> Traffic:
+    if isinstance(exchange, AllToAll):
+        return all_to_all(ranks, exchange.num_bytes / ranks.world_size)
+    return traffic_of(_messages(exchange, ranks, sums_centrally), ranks)
+
+
+_strategy_traffic = lru_cache(maxsize=1024)(Strategy.traffic)  # each end of an interval asks again
 
 
 def _seconds(link: Link | None, load: Load) -> float:

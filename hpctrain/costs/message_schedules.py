@@ -39,6 +39,7 @@ class Step:
 
 
 Schedule = Iterator[Step]
+Exchange = Callable[[np.ndarray, int], list[tuple[np.ndarray, bool]]]
 
 
 def shift(size: int, distance: int, num_bytes: float, times: float = 1.0) -> Step:
@@ -111,7 +112,7 @@ def tree(size: int, num_bytes: float) -> Schedule:
 def binomial(size: int, num_bytes: float) -> Schedule:
     """`broadcast/binomial.py`, from rank 0."""
     places = np.arange(1, size)
-    parents = np.array([parent(place) for place in range(1, size)], np.int64)
+    parents = parent(places)
     for bit in reversed(range(steps_to_reach(size))):
         is_reached = places - parents == 1 << bit
         yield Step.of(parents[is_reached], places[is_reached], num_bytes)
@@ -156,17 +157,17 @@ def all_reduce(algorithm: str, size: int, num_bytes: float, ranks_per_node: int)
     return BY_MESSAGES[algorithm](size, num_bytes)
 
 
-def _peers(exchange: Callable[[int, int], list[tuple[int, bool]]], size: int) -> np.ndarray:
-    """`peers[step, rank]` of an exchange of `partners`."""
-    return np.array([[peer for peer, _ in exchange(rank, size)] for rank in range(size)], np.int64).T
+def _peers(exchange: Exchange, size: int) -> list[np.ndarray]:
+    """`peers[step][rank]` of an exchange of `partners`."""
+    return [peers for peers, _ in exchange(np.arange(size), size)]
 
 
-def _halving(exchange: Callable[[int, int], list[tuple[int, bool]]], size: int, num_bytes: float) -> Schedule:
+def _halving(exchange: Exchange, size: int, num_bytes: float) -> Schedule:
     """Halves are sent away, then pieces are passed on with doubling sizes (`all_reduce/halving.py`)."""
     ranks = np.arange(size)
-    steps = [Step.of(ranks, row, num_bytes / 2 ** (step + 1)) for step, row in enumerate(_peers(exchange, size))]
-    yield from steps
-    yield from reversed(steps)
+    steps = [*enumerate(_peers(exchange, size))]
+    for step, peers in (*steps, *reversed(steps)):
+        yield Step.of(ranks, peers, num_bytes / 2 ** (step + 1))
 
 
 def _folded(size: int, num_bytes: float, core: Callable[[int], Schedule]) -> Schedule:

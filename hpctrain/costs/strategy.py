@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from hpctrain.costs.collectives import MODELS
 from hpctrain.costs.gossip_rounds import degree, gossip_round
-from hpctrain.costs.message_schedules import BY_MESSAGES, Schedule, all_reduce, hierarchical, ring_pass, shift
-from hpctrain.costs.traffic import Allocation, Load, Traffic, traffic_of
+from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, hierarchical, ring_pass
+from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, one_by_one, traffic_of
 from hpctrain.deprecated import renamed_arguments, warn
 from hpctrain.errors import SettingsError
 from hpctrain.layout.blocks import blocks
@@ -152,22 +152,23 @@ def _all_reduce(strategy: Strategy, allocation: Allocation, model_bytes: float) 
     if strategy.shard != "none" and allocation.num_nodes > 1:
         passes = _PASSES[strategy.shard] - strategy.gathers_once
         return traffic_of(ring_pass(allocation.world_size, num_bytes), allocation) * passes
+    if strategy.algorithm == "naive":
+        return one_by_one(allocation, num_bytes) * 2
     schedule = all_reduce(strategy.algorithm, allocation.world_size, num_bytes, allocation.local_size)
     return traffic_of(schedule, allocation)
 
 
 def _in_fixed_order(micro_batches: int, allocation: Allocation, num_bytes: float) -> Traffic:
     """`parallel/gradient_sync/reproducible.py`: each rank sends each other rank its slice of all partial sums."""
-    num_sums = max(len(subtrees(cut, micro_batches)) for cut in blocks(micro_batches, allocation.world_size))
-    slices = _all_shifts(allocation, num_sums * num_bytes / allocation.world_size)
-    return traffic_of(slices, allocation) + traffic_of(ring_pass(allocation.world_size, num_bytes), allocation)
+    cuts = blocks(micro_batches, min(micro_batches, allocation.world_size))  # further ranks have none
+    num_sums = max(len(subtrees(cut, micro_batches)) for cut in cuts)
+    slices = all_to_all(allocation, num_sums * num_bytes / allocation.world_size)
+    return slices + traffic_of(ring_pass(allocation.world_size, num_bytes), allocation)
 
 
 def _central(strategy: Strategy, allocation: Allocation, model_bytes: float) -> Traffic:
     """Rank 0 receives one message after the other, and broadcasts: between nodes, then through shared memory."""
-    near, far = allocation.local_size - 1, allocation.world_size - allocation.local_size
-    sent = strategy.sent_share * model_bytes
-    gathered = Traffic(messages=Load(near, near * sent), between=Load(far, far * sent))
+    gathered = one_by_one(allocation, strategy.sent_share * model_bytes)
     ways = (
         MODELS[name].slowest(allocation.num_nodes, model_bytes) for name in ("broadcast_binomial", "broadcast_chain")
     )
@@ -209,21 +210,10 @@ def _hogwild(strategy: Strategy, allocation: Allocation, model_bytes: float) -> 
 def _gossip(strategy: Strategy, allocation: Allocation, model_bytes: float) -> Traffic:
     num_bytes = strategy.sent_share * model_bytes
     if strategy.topology == "full":
-        return traffic_of(_all_shifts(allocation, num_bytes), allocation)
+        return all_to_all(allocation, num_bytes)
     if strategy.topology == "star":
-        near, far = allocation.local_size - 1, allocation.world_size - allocation.local_size
-        return Traffic(messages=Load(near, near * num_bytes), between=Load(far, far * num_bytes))
+        return one_by_one(allocation, num_bytes)
     return traffic_of(gossip_round(strategy.topology, allocation.world_size, num_bytes), allocation)
-
-
-def _all_shifts(allocation: Allocation, num_bytes: float) -> Schedule:
-    """From all to all. Distances larger than a node load its port equally, so one step represents all of them."""
-    size, ranks = allocation.world_size, allocation.local_size
-    near = [*range(1, min(ranks, size)), *range(max(ranks, size - ranks + 1), size)]
-    for distance in near:
-        yield shift(size, distance, num_bytes)
-    if size > ranks:
-        yield shift(size, ranks, num_bytes, max(0, size - 1 - len(near)))
 
 
 def _local_steps(strategy: Strategy, allocation: Allocation, model_bytes: float) -> Traffic:

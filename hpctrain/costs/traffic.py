@@ -146,6 +146,22 @@ def traffic_of(schedule: Iterable[Step], allocation: Allocation) -> Traffic:
     return sum((_of_step(step, allocation) * step.times for step in schedule), Traffic())
 
 
+def all_to_all(allocation: Allocation, num_bytes: float) -> Traffic:
+    """Each rank sends `num_bytes` to each other one, a step for each distance: `traffic_of` these steps."""
+    others, neighbours = allocation.world_size - 1, allocation.local_size - 1
+    load = Load(others, others * num_bytes)
+    if allocation.num_nodes == 1:
+        return Traffic(messages=load)
+    # At a distance d, d ranks of a node send through its port, or all of them.
+    return Traffic(between=load, queued_bytes=neighbours * (others - allocation.local_size) * num_bytes)
+
+
+def one_by_one(allocation: Allocation, num_bytes: float) -> Traffic:
+    """Rank 0 sends `num_bytes` to one other rank after the other, or receives them."""
+    near, far = allocation.local_size - 1, allocation.world_size - allocation.local_size
+    return Traffic(messages=Load(near, near * num_bytes), between=Load(far, far * num_bytes))
+
+
 def _of_step(step: Step, allocation: Allocation) -> Traffic:
     from_node, to_node = step.sources // allocation.local_size, step.dests // allocation.local_size
     crosses = from_node != to_node

@@ -111,12 +111,12 @@ class Loader:
                 ids = batch_of(order, batch_size, index)  # neighbours are close on disk
             else:
                 ids = interleaved_batch(length, batch_size, index)  # neighbours are on the same rank
-            for part in self._parts:
+            for part in self._parts[: max(1, len(ids) - self._parts.start)]:  # the others have no sample
                 yield self._read(ids, self._even_share(len(ids), range(part, part + 1)), 0, index)
 
     def _even_share(self, length: int, parts: range) -> slice:
         """Some consecutive parts of a batch that is divided into equal ones."""
-        cuts = [block(length, self._num_parts, part) for part in parts]
+        cuts = [block(length, self._num_parts, part) for part in (*parts[:1], *parts[-1:])]
         return slice(cuts[0].start, cuts[-1].stop) if cuts else slice(0, 0)
 
     def _read(self, ids: Indices, share: slice, epoch: int, index: int) -> Batch:

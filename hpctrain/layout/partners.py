@@ -15,6 +15,10 @@ range of numbers, and no two ranks end with the same piece.
 
 from __future__ import annotations
 
+from typing import Any, TypeVar
+
+Rank = TypeVar("Rank", bound=Any)  # a number, or an array of them for all ranks at once
+
 
 def power_of_two(size: int) -> int:
     """The largest power of two that is not above `size`, for size >= 1."""
@@ -31,9 +35,10 @@ def passing(first: int, size: int) -> list[int]:
     return [(first - step) % size for step in range(size)]
 
 
-def parent(place: int) -> int:
+def parent(place: Rank) -> Rank:
     """The place that `place` > 0 hangs below in a binomial tree."""
-    return place & (place - 1)
+    above: Rank = place & (place - 1)
+    return above
 
 
 def children(place: int, size: int) -> list[int]:
@@ -42,18 +47,18 @@ def children(place: int, size: int) -> list[int]:
     return [place + (1 << bit) for bit in reversed(range(num_bits)) if place + (1 << bit) < size]
 
 
-def hypercube(rank: int, size: int) -> list[tuple[int, bool]]:
+def hypercube(rank: Rank, size: int) -> list[tuple[Rank, bool]]:
     """Exchanges with the ranks at distance 1, 2, 4, ..., `size` a power of two. Near peers exchange the most data."""
     distances = [1 << step for step in range(steps_to_reach(size))]
-    return [(rank ^ distance, not rank & distance) for distance in distances]
+    return [(rank ^ distance, rank & distance == 0) for distance in distances]
 
 
-def swing(rank: int, size: int) -> list[tuple[int, bool]]:
+def swing(rank: Rank, size: int) -> list[tuple[Rank, bool]]:
     """Exchanges with the ranks at distance 1, -1, 3, -5, 11, ..., `size` a power of two; see `all_reduce/swing.py`."""
-    exchange = []
+    exchange, is_odd = [], rank % 2
     for step in range(steps_to_reach(size)):
         distance = (1 - (-2) ** (step + 1)) // 3
-        peer = (rank - distance if rank % 2 else rank + distance) % size
-        even = peer if rank % 2 else rank
-        exchange.append((peer, (even >> (step + 1)) % 2 == rank % 2))
+        peer = (rank + distance - 2 * distance * is_odd) % size
+        even = rank + (peer - rank) * is_odd
+        exchange.append((peer, (even >> (step + 1)) % 2 == is_odd))
     return exchange

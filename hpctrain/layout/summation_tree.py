@@ -62,7 +62,11 @@ class TreeSum(Generic[T]):
 
 def subtrees(leaves: slice, num_leaves: int) -> list[Subtree]:
     """The subtrees that remain when everything in this range of leaves is joined; none for an empty range."""
-    walk: TreeSum[None] = TreeSum(num_leaves, lambda *_: None)
-    for leaf in range(leaves.start, leaves.stop):
-        walk.push(Subtree(leaf, leaf + 1), None)
-    return [subtree for subtree, _ in walk.parts]
+    found, start = [], leaves.start
+    while start < leaves.stop:
+        size = start & -start or 1 << num_leaves.bit_length()  # of the largest node that begins here
+        while min(start + size, num_leaves) > leaves.stop:
+            size //= 2
+        found.append(Subtree(start, min(start + size, num_leaves)))
+        start += size
+    return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from heapq import nsmallest
@@ -13,10 +14,12 @@ from hpctrain.errors import SettingsError
 from hpctrain.formatting import count
 from hpctrain.layout.layer_exchanges import LayerExchange
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.schedules.simulate import Simulation, Times, peak_activations
+from hpctrain.schedules.simulate import Times, peak_activations, simulation_of
 
 _MOST_KEPT = 50  # maximum number of cuts kept for the same blocks and number of chunks
 _EFFORT = 10_000  # approximate number of cuts examined for each chunk
+_MOST_EXAMINED = 5_000_000  # chunks times blocks squared; beyond, chunks only get equal times
+_MOST_SIMULATED = 300_000  # instructions, of all candidates together
 _SLACK = 2.0  # maximum time of a chunk, relative to the mean of a stage or to the longest block
 
 Message = Callable[[float], float]
@@ -100,6 +103,8 @@ def cut_evenly(work: Sequence[float], num_weights: Sequence[int], num_chunks: in
     """
     num_blocks, upto = len(work), [0.0, *accumulate(work)]
     chunk_ranges(num_blocks, range(1, num_chunks), num_chunks)
+    if num_chunks * num_blocks**2 > _MOST_EXAMINED:
+        return _by_shares(work, num_weights, num_chunks)
     # by the number of blocks in the chunks so far
     best: dict[int, tuple[int, float, tuple[int, ...]]] = {0: (0, 0.0, ())}
     for chunk in range(1, num_chunks + 1):
@@ -135,21 +140,40 @@ def fastest_cut(
 
     Raises SettingsError for a model with too few blocks.
     """
-    simulation, num_blocks, num_chunks = Simulation(schedule), len(costs), schedule.placement.num_chunks
+    num_blocks, num_chunks = len(costs), schedule.placement.num_chunks
     chunk_ranges(num_blocks, range(1, num_chunks), num_chunks)
 
     def step_seconds(cut: tuple[int, ...]) -> float:
-        return simulation.run(times_of(costs, chunk_ranges(num_blocks, cut, num_chunks), message)).makespan
+        times = times_of(costs, chunk_ranges(num_blocks, cut, num_chunks), message)
+        return simulation_of(schedule).run(times).makespan
 
-    cuts = _balanced_cuts(costs, schedule, message, memory_bytes) or _balanced_cuts(costs, schedule, message, inf)
+    with_weights, cuts = sum(cost.weight_bytes > 0 for cost in costs), []
+    if with_weights >= schedule.placement.num_stages:
+        if num_chunks * num_blocks**2 > _MOST_EXAMINED:
+            return _by_shares([cost.seconds for cost in costs], [cost.weight_bytes for cost in costs], num_chunks)
+        cuts = _balanced_cuts(costs, schedule, message, memory_bytes) or _balanced_cuts(costs, schedule, message, inf)
     if not cuts:
-        with_weights = sum(its.weight_bytes > 0 for its in costs)
         raise SettingsError(
             f"only {with_weights} of {num_blocks} blocks of the model have weights, too few for a pipeline of "
             f"{schedule.placement.num_stages} stages: use fewer stages, or a deeper model"
         )
-    fastest = min(cuts, key=step_seconds)
+    best = cuts[: 1 + _MOST_SIMULATED // sum(map(len, schedule.instructions))]
+    fastest = min(best, key=step_seconds) if len(best) > 1 else best[0]
     return list(fastest)
+
+
+def _by_shares(work: Sequence[float], weights: Sequence[float], num_chunks: int) -> list[int]:
+    """For very many blocks: each chunk begins where an equal share of the work does, if possible with weights."""
+    upto = [0.0, *accumulate(work)]
+    places = [block for block, number in enumerate(weights) if number][1:]
+    places = places if len(places) >= num_chunks - 1 else [*range(1, len(work))]
+    middles = [(upto[block] + upto[block + 1]) / 2 for block in places]
+    cut, taken = [], 0
+    for chunk in range(1, num_chunks):
+        nearest = bisect_left(middles, upto[-1] * chunk / num_chunks)
+        taken = min(max(taken, nearest), len(places) - (num_chunks - chunk)) + 1
+        cut.append(places[taken - 1])
+    return cut
 
 
 class _Partial(NamedTuple):
@@ -192,7 +216,8 @@ def _balanced_cuts(
     for chunk, stage in enumerate(placement.stages):
         later = placement.stages[chunk + 1 :]
         left = [later.count(its) for its in range(num_stages)]
-        in_flight = peak_activations(schedule, [its == chunk for its in range(placement.num_chunks)])[stage]
+        of_stage = replace(schedule, instructions=(schedule.instructions[stage],))
+        (in_flight,) = peak_activations(of_stage, [other == chunk for other in range(placement.num_chunks)])
         bytes_upto = [0.0, *accumulate(its.kept_bytes(in_flight) for its in costs)]
         longer: dict[int, list[_Partial]] = {}
         for begin, cuts in partial.items():

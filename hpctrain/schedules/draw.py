@@ -26,7 +26,8 @@ def draw(timeline: Timeline, columns: int) -> str:
         row = ""
         for interval in intervals:
             begin, end = round(interval.begin * scale), round(interval.end * scale)
-            row = row.ljust(begin) + _cell(interval.instruction, chunks, end - begin)
+            if end > begin:
+                row = row.ljust(begin) + _cell(interval.instruction, chunks, end - begin)
         rows.append(f"stage {stage:<{len(str(len(timeline.stages) - 1))}}  {row}".rstrip())
     return "\n".join(rows)
 
@@ -34,6 +35,6 @@ def draw(timeline: Timeline, columns: int) -> str:
 def _cell(instruction: Pass, chunks: list[int], length: int) -> str:
     """A pass in `length` characters; of several, the last one is a space."""
     letter = _LETTERS[type(instruction)]
-    chunk = ascii_lowercase[chunks.index(instruction.chunk)] if len(chunks) > 1 else ""
+    chunk = ascii_lowercase[chunks.index(instruction.chunk) % len(ascii_lowercase)] if len(chunks) > 1 else ""
     label = f"{letter}{instruction.micro_batch}{chunk}"
     return (label if len(label) < length else letter).ljust(length - 1, "-")[:length].ljust(length)

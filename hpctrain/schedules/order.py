@@ -25,7 +25,8 @@ def runnable_order(schedule: Schedule) -> list[Placed]:
     while num_ordered < len(order):
         num_ordered = len(order)
         for stage, program in enumerate(schedule.instructions):
-            for instruction in program[places[stage] :]:
+            while places[stage] < len(program):
+                instruction = program[places[stage]]
                 awaited = _awaited(schedule, stage, instruction)
                 if awaited and awaited not in messages:
                     break

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import NamedTuple
 
 from hpctrain.schedules.instructions import (
     Backward,
@@ -39,8 +40,7 @@ class Times:
     message: Sequence[float]
 
 
-@dataclass(frozen=True, slots=True)
-class Interval:
+class Interval(NamedTuple):
     """Start and end of a pass, in seconds from the start of the step."""
 
     instruction: Pass
@@ -66,8 +66,7 @@ class Timeline:
         return 1 - busy / (len(self.stages) * self.makespan)
 
 
-@dataclass(frozen=True, slots=True)
-class _Event:
+class _Event(NamedTuple):
     """A pass, or a message.
 
     Attributes:
@@ -132,6 +131,16 @@ class Simulation:
             if its is not None:
                 stages[event.lane].append(Interval(its, begin, end))
         return Timeline(tuple(map(tuple, stages)))
+
+
+_newest: list[tuple[Schedule, Simulation]] = []
+
+
+def simulation_of(schedule: Schedule) -> Simulation:
+    """The same as `Simulation(schedule)`, prepared once for consecutive estimates with one schedule."""
+    if not _newest or _newest[0][0] is not schedule:
+        _newest[:] = [(schedule, Simulation(schedule))]
+    return _newest[0][1]
 
 
 def peak_activations(schedule: Schedule, sizes: Sequence[float]) -> list[float]:

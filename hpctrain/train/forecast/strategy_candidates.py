@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from math import isqrt
 from typing import Any
 
 from hpctrain.errors import HpctrainError, SettingsError
 from hpctrain.job.composition import check_composition
+from hpctrain.job.limits import STAGES
 from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
@@ -76,7 +78,7 @@ class Candidates:
                 asked = (mesh.axes["tensor"], mesh.axes["domain"], mesh.axes["pipeline"])
                 is_new = asked == (tensor, domain, stages) and mesh != own
                 is_near = domain <= self.ranks_per_node and tensor <= max(self.ranks_per_node, _MOST_PARTS)
-                if is_new and is_near and stages <= most_stages and not _refuses(its, []):
+                if is_new and is_near and stages <= min(most_stages, STAGES) and not _refuses(its, []):
                     samples = job.training.batch_size // mesh.axes["data"]
                     if stages == 1 or samples >= micro_batches_of(its.parallel, stages):
                         yield its
@@ -137,4 +139,5 @@ def _refuses(job: Job, reasons: list[str]) -> bool:
 
 
 def _divisors(number: int) -> list[int]:
-    return [its for its in range(1, number + 1) if number % its == 0]
+    small = [divisor for divisor in range(1, isqrt(number) + 1) if number % divisor == 0]
+    return sorted({*small, *(number // divisor for divisor in small)})
