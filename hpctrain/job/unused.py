@@ -114,7 +114,14 @@ def missing_kind(name: str, value_of: Callable[[str], Any]) -> tuple[str, Sequen
     """
     if name.startswith("parallel.") and value_of("parallel.strategy") == "auto":
         return None
-    return next(((other, fit) for other, fit in USED_WITH.get(name, {}).items() if value_of(other) not in fit), None)
+    return next(
+        ((other, fit) for other, fit in USED_WITH.get(name, {}).items() if not _is_in(value_of(other), fit)), None
+    )
+
+
+def _is_in(value: Any, values: Sequence[Any]) -> bool:
+    """A range would compare a value that is not validated yet, such as 0.5, with each of its numbers."""
+    return (isinstance(value, int) or not isinstance(values, range)) and value in values
 
 
 def unused(job: Job) -> Iterator[Problem]:
