@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from heapq import nsmallest
 from itertools import groupby
 from typing import TYPE_CHECKING
 
 from hpctrain.comm.rank_ranges import ranges
-from hpctrain.errors import HpctrainError, InputError
-from hpctrain.formatting import columns, duration, interval, percent, rate, size
+from hpctrain.errors import HpctrainError, InputError, is_out_of_memory
+from hpctrain.formatting import columns, count, duration, interval, percent, rate, size
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
@@ -23,6 +26,8 @@ if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.train.forecast.step_forecast import JobForecast
 
 _WIDTH = 100  # width of the schedule without a terminal
+_MOST_ROWS = 32  # of a table with a row for each node
+_MOST_LETTERS = 60  # of a set of ranks
 
 _DESCRIPTION = """\
 Shows what to expect of a job before it runs: the parts of the model on each rank, memory, bytes sent, the schedule and
@@ -32,6 +37,7 @@ strategy that would be selected, and the alternatives.
   python -m hpctrain.plan jobs/pipeline_gpt.toml --ranks 8 --nodes 2 parallel.pipeline=4
 
 Does not start MPI. It times the blocks of the model on this machine, and assumes that all nodes are like this one.
+For a model that is too large to be timed here, it shows memory and bytes from the shapes alone.
 """
 
 
@@ -41,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
         request = parse(given.job)
         job = load_job(request.job, request.overrides)
-        say("\n".join(_plan(job, given.ranks, given.nodes, given.link)))
+        say(_text(job, given.ranks, given.nodes, given.link))
         return 0
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)
@@ -57,6 +63,21 @@ def _parser() -> Parser:
         "--link", default="10gbit", help="link between nodes: a name, or values such as 2us,24GB/s; default: 10gbit"
     )
     return parser
+
+
+def _text(job: Job, num_ranks: int, num_nodes: int, link: str) -> str:
+    thresholds = gc.get_threshold()
+    gc.set_threshold(200_000)  # long schedules are millions of small objects, which would be searched again and again
+    try:
+        return "\n".join(_plan(job, num_ranks, num_nodes, link))
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        from hpctrain.train.forecast.memory_check import explained
+
+        raise explained(error, job) from error
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
@@ -86,6 +107,9 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     yield from _mesh(forecast.asked)
     yield from _memory(forecast)
     yield from _traffic(job, forecast.asked)
+    if forecast.not_timed:
+        yield f"\nno forecast of the time: {forecast.not_timed}"
+        return
     yield from _sums(forecast.asked)
     if forecast.asked.num_stages > 1:
         yield from _schedule(job, forecast.asked)
@@ -96,17 +120,28 @@ def _mesh(step: MeshStep) -> Iterator[str]:
     """The ranks of each stage on each node."""
     axes = " x ".join(f"{axis}({degree})" for axis, degree in reversed([*step.mesh.axes.items()]) if degree > 1)
     yield f"mesh: {axes or 'one rank'}"
-    places: dict[int, list[list[int]]] = {}  # by node and stage
-    for stage in range(step.num_stages):
-        for rank in step.ranks(stage):
-            places.setdefault(rank // step.ranks_per_node, [[] for _ in range(step.num_stages)])[stage].append(rank)
-    rows = [[f"node {node}", *map(ranges, stages)] for node, stages in sorted(places.items())]
+    stages, num_nodes = [step.ranks(stage) for stage in range(step.num_stages)], step.mesh.size // step.ranks_per_node
+    places = [[list[int]() for _ in stages] for _ in range(min(num_nodes, _MOST_ROWS))]  # by node and stage
+    for stage, ranks in enumerate(stages):
+        for rank in ranks:
+            if (node := rank // step.ranks_per_node) < _MOST_ROWS:
+                places[node][stage].append(rank)
+    rows = [[f"node {node}", *map(_some_ranks, of_node)] for node, of_node in enumerate(places)]
     yield from columns([["ranks", *_stages(step)], *rows])
+    if num_nodes > _MOST_ROWS:
+        yield f"  and {count(num_nodes - _MOST_ROWS, 'more node')}"
+
+
+def _some_ranks(ranks: list[int]) -> str:
+    text = ranges(ranks)
+    return text if len(text) <= _MOST_LETTERS else f"{text[:_MOST_LETTERS].rpartition(',')[0]},..."
 
 
 def _memory(forecast: JobForecast) -> Iterator[str]:
     step = forecast.asked
     memory = [step.memory(stage) for stage in range(step.num_stages)]
+    if forecast.frozen_bytes:
+        memory = [replace(stage, weights=stage.weights + forecast.frozen_bytes) for stage in memory]
     yield "\nmemory of a rank"
     yield from columns(
         [
@@ -120,24 +155,34 @@ def _memory(forecast: JobForecast) -> Iterator[str]:
     )
     if step.shares_memory and step.num_holders > 1:
         yield "  Replicas on one node share one copy of weights and optimizer state; each rank shows its part."
+    if forecast.not_timed:
+        is_known = any(stage.activations for stage in memory)
+        yield f"  From shapes alone: activations are {'a lower bound' if is_known else 'unknown'}."
     if max(its.total for its in memory) > forecast.free_bytes:
         yield f"  TOO MUCH: this node has {size(forecast.free_bytes)} for each rank."
 
 
 def _traffic(job: Job, step: MeshStep) -> Iterator[str]:
-    rows = [
-        [f"activations{' and their gradients' * (source == dest)}, {_way(source, dest)}", size(num_bytes)]
-        for (source, dest), num_bytes in sorted(step.activations().items())
-    ]
     parts = "positions of sequences" if job.model.kind == "transformer" else "rows of images"
-    of_samples = sorted(step.exchanged("domain").items())
-    rows += [[f"{parts}, {_way(source, dest)}", size(num_bytes)] for (source, dest), num_bytes in of_samples]
+    rows = [
+        *_by_nodes(step.activations(), "activations and their gradients", "activations"),
+        *_by_nodes(step.exchanged("domain"), parts, parts),
+    ]
     inside, out = step.gradients()
     rows += [["gradients of weights, inside a node", size(inside)]] if inside else []
     rows += [["gradients of weights, from each node to others", size(out)]] if out else []
     if rows:
         yield "\nbytes in a step"
         yield from columns(rows)
+
+
+def _by_nodes(sent: Mapping[tuple[int, int], float], inside: str, between: str) -> Iterator[list[str]]:
+    """Rows for the bytes from node to node; `inside` and `between` name what is sent."""
+    pairs = [pair for pair, num_bytes in sent.items() if num_bytes]
+    for source, dest in nsmallest(_MOST_ROWS, pairs):
+        yield [f"{inside if source == dest else between}, {_way(source, dest)}", size(sent[source, dest])]
+    if len(pairs) > _MOST_ROWS:
+        yield [f"{between}, in all {len(pairs):,} directions", size(sum(sent.values()))]
 
 
 def _sums(step: MeshStep) -> Iterator[str]:

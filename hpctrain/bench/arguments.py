@@ -49,6 +49,8 @@ def parse(arguments: Sequence[str]) -> BenchOptions | str:
         return parser.format_help()
     commands.parse_args(arguments[:1])
     given = parser.parse_args(arguments[1:])
+    if not given.max_seconds >= 0:  # also nan
+        raise InputError(f"--max-seconds is {given.max_seconds:g}, but must be a number of at least 0")
     if given.plot and given.plot.suffix not in _PICTURES:
         raise InputError(f'--plot "{given.plot}": write a name that ends in .png, .svg or .pdf')
     if given.grade and (given.out or given.plot):

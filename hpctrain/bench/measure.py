@@ -13,7 +13,7 @@ from hpctrain.bench.operations import MeasuredOperation, Way, operation
 from hpctrain.bench.pattern import Pattern, num_wrong
 from hpctrain.bench.race import FEWEST_ROUNDS, Time, race
 from hpctrain.collectives.group import Group
-from hpctrain.comm.available_memory import free_memory
+from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.formatting import binary_size
 
 BUFFERS = 3
@@ -121,12 +121,14 @@ def _at(
 
 def _fitting(group: Group, sizes: Sequence[int], note: Callable[[str], None]) -> list[int]:
     """The sizes for which every node has enough memory."""
-    most = min(group.comm.gather_objects(free_memory() / (BUFFERS * group.local_size)))
+    most = min(group.comm.gather_objects(min(free_memory() / group.local_size, left_by_ulimit()) / BUFFERS))
     too_large = [size for size in sizes if size > most]
     if too_large:
         note(
             f"from {binary_size(too_large[0])}: skipped, because {group.local_size} ranks would need "
             f"{binary_size(BUFFERS * too_large[0] * group.local_size)} of this node's memory"
+            + " (see ulimit -v)"
+            * (BUFFERS * too_large[0] > left_by_ulimit())
         )
     return [size for size in sizes if size <= most]
 

@@ -53,7 +53,7 @@ def race(
     guesses = _slowest(comm, [[_turn(comm, call, n)] for call, n in zip(contenders.values(), calls, strict=True)])
     calls = [max(1, min(MOST_CALLS, int(TURN_SECONDS / seconds))) for [seconds] in guesses]
     round_seconds = sum(n * seconds for n, [seconds] in zip(calls, guesses, strict=True))
-    rounds = max(FEWEST_ROUNDS, min(repeats, int(budget_seconds / round_seconds)))
+    rounds = max(FEWEST_ROUNDS, int(min(repeats, budget_seconds / round_seconds)))
     entries = list(zip(contenders.values(), calls, range(len(calls)), strict=True))
     samples: list[list[float]] = [[] for _ in entries]
     for number in range(rounds):

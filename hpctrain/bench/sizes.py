@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from hpctrain.errors import InputError
+from hpctrain.job.limits import FLAGS
 
 _UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
 
@@ -31,7 +32,7 @@ def parse_sizes(text: str, itemsize: int = 4) -> tuple[int, ...]:
 def _bytes(text: str) -> int:
     found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([KMG]?)(?:i?B)?", text.strip(), re.IGNORECASE)
     number = float(found[1]) * _UNITS[found[2].upper()] if found else 0
-    if number < 1 or number % 1:
+    if not 1 <= number <= FLAGS["--sizes"] or number % 1:
         raise InputError(
             f'--sizes: "{text}" is not a number of bytes: write 4, 64K, 1M, or several sizes as 4:256M or 4,64K,1M'
         )

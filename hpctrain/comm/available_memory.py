@@ -6,6 +6,7 @@ The page cache counts as available, because the kernel drops it before it kills 
 from __future__ import annotations
 
 import re
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +20,14 @@ _NO_LIMIT = 2**62  # version 1 writes a number near 2**63
 def free_memory(meminfo: Path = _MEMINFO, root: Path = _ROOT, membership: Path = _MEMBERSHIP) -> float:
     """The bytes that the processes of this job on this node may still allocate together; infinite if unknown."""
     return min(node_room(meminfo), cgroup_room(root, membership))
+
+
+def left_by_ulimit(kind: int = resource.RLIMIT_AS) -> float:
+    """The bytes that `ulimit -v` still allows to this process, or `ulimit -d` for RLIMIT_DATA; infinite if not set."""
+    if (limit := resource.getrlimit(kind)[0]) == resource.RLIM_INFINITY:
+        return float("inf")
+    pages = Path("/proc/self/statm").read_text().split()[0 if kind == resource.RLIMIT_AS else 5]
+    return max(0, limit - int(pages) * resource.getpagesize())
 
 
 def node_room(meminfo: Path = _MEMINFO) -> float:

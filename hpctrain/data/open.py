@@ -13,6 +13,7 @@ import numpy as np
 from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
 from hpctrain.data.fingerprint import fingerprint
+from hpctrain.data.held_memory import check_memory
 from hpctrain.data.order import Indices
 from hpctrain.data.preparation_file import to_arrays
 from hpctrain.data.share import Partition, Share
@@ -84,6 +85,7 @@ def open_data(
     gather: Gather,
     loss: str = "auto",
     for_images: bool = False,
+    free_bytes: float = math.inf,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
@@ -93,10 +95,14 @@ def open_data(
     `loss` is that of the job. With "mse" (or normalised targets) integer targets are values, otherwise labels of
     classes; with "cross_entropy" real numbers that are all integers are labels too; with "reconstruction" targets are
     not used. Raises DataError, or EnvironmentProblem for a missing package.
+
+    Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
     """
     ranks, dtype = RankGroup(rank, size, gather), np.dtype(dtype)
     of_classes = loss == "cross_entropy"
-    main, *tests = parts = _look_through(settings, _open(settings, ranks, for_images, loss), ranks, of_classes)
+    sources = _open(settings, ranks, for_images, loss)
+    ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
+    main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
     if tests:
         train_rows, test_rows = main.kept, tests[0].kept
     else:

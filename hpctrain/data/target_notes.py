@@ -21,6 +21,7 @@ FEW_VALUES = 10
 """Up to this number of different real targets that are all integers, a note says that they may be classes."""
 FIRST_TARGETS = 1000
 """Number of targets checked for notes on the values to predict."""
+_MOST_VALUES = 2**21  # in these targets together, which may be large fields
 FAR_FROM_ONE = 100
 """Values larger or smaller than 1 by this factor slow down training."""
 _FEW_SAMPLES = 6  # so few may all differ by chance
@@ -76,7 +77,8 @@ def _on_words(words: list[str], num_samples: int) -> list[str]:
 
 
 def _on_values(share: Share, train_rows: Indices, targets: Targets, loss: str, is_normalized: bool) -> list[str]:
-    first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:FIRST_TARGETS]
+    num_checked = max(1, min(FIRST_TARGETS, _MOST_VALUES // max(targets.outputs, 1)))
+    first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:num_checked]
     values = replace(targets, dtype=np.dtype(np.float64)).encode(share.read_targets(first))
     distinct = np.unique(values)
     notes = []

@@ -1,7 +1,7 @@
 """Upper limits of the numbers and lists in a job and on command lines; docs/limits.md shows them.
 
 A limit is above anything real, and catches a slip of the keyboard before time or memory is spent on it. Whether a model
-or a table fits into the memory of this machine is checked later, by `train/memory_check.py`.
+or a table fits into the memory of this machine is checked later, by `train/forecast/memory_check.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ ANY = 10**100
 """For a whole number that costs nothing, however large it is. Products of such numbers still fit into a float."""
 RANKS = 2**20
 RANKS_OF_A_NODE = 4096
-STAGES = 1024
+STAGES = 256
 MICRO_BATCHES = 100_000
 """In a step, counted once for each part of the model that computes them."""
 LAYERS = 10_000
@@ -35,7 +35,7 @@ SETTINGS: Mapping[str, float] = {
     "data.scale": inf,
     "data.prefetch": ANY,
     "data.grid": 10**6,
-    "data.context": WIDTH,
+    "data.context": 10**8,
     "model.channels": WIDTH,
     "model.kernel_size": 9999,
     "model.hidden": WIDTH,
@@ -65,15 +65,15 @@ SETTINGS: Mapping[str, float] = {
     "parallel.domain": RANKS_OF_A_NODE,
     "parallel.experts": RANKS_OF_A_NODE,
     "parallel.micro_batches": MICRO_BATCHES,
-    "parallel.chunks": STAGES,
+    "parallel.chunks": LAYERS,
     "parallel.cut": ANY,
     "parallel.num_servers": RANKS,
     "parallel.max_staleness": ANY,
-    "parallel.sync_every": ANY,
+    "parallel.sync_every": 2**63 - 1,
     "parallel.sync_growth": inf,
     "parallel.outer_lr": inf,
-    "parallel.fragments": ANY,
-    "parallel.compression_rank": ANY,
+    "parallel.fragments": 100_000,
+    "parallel.compression_rank": WIDTH,
     "comm.stall_seconds": inf,
     "comm.verify_every": ANY,
     "comm.bucket_bytes": ANY,
@@ -110,6 +110,7 @@ FLAGS: Mapping[str, float] = {
     "--warn-seconds": 65_535,  # Slurm's own limit for --signal
     "--repeats": ANY,
     "--steps": ANY,
+    "--sizes": ANY,
     "--last": inf,
     "--max-seconds": inf,
 }

@@ -25,9 +25,10 @@ from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
 from hpctrain.models.domain_parallel import split_field
-from hpctrain.models.initial_weights import Shapes, draw_parts, gpt2_initial_weights, initial_weights
+from hpctrain.models.initial_weights import draw_parts, gpt2_initial_weights, initial_weights
 from hpctrain.models.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.models.layers.interface import Library
+from hpctrain.models.model_size import ModelSize, SizeCheck, count_weights, size_of_layers
 from hpctrain.models.sequence_parallel import split_positions
 from hpctrain.models.tensor_parallel import classes_of, parts_of, split_layers
 from hpctrain.models.without_communication import Axes, Note, without_communication
@@ -117,16 +118,8 @@ class KindBlocks:
 
     @property
     def num_weights(self) -> Sequence[int]:
-        """Creates one block after the other, without memory for its weights."""
-        found: list[int] = []
-
-        def count(shapes: Shapes) -> Iterator[tuple[str, np.ndarray]]:
-            found.append(sum(map(prod, shapes.values())))
-            return iter(())
-
-        for name, spec in zip(self.names, self._specs, strict=True):
-            self._library.assemble({name: spec.make(self._library, {})}, {0: [name]}, count)
-        return found
+        """From shapes: allocates nothing."""
+        return [*count_weights(self._specs, *self._axes)]
 
     def check(self, inputs: np.ndarray, *, same_bits: bool) -> None:
         """Does nothing: the model is defined by its blocks."""
@@ -174,6 +167,13 @@ def check_shape(
     dict(parts_of(dict(zip(map(str, range(len(layers))), layers, strict=True)), ExpertAxis(size=experts)))
 
 
+def built_in_size(settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> ModelSize:
+    """The size of the whole built-in model, without creating it. Raises ModelError if the shapes do not fit."""
+    network, _ = _KINDS[settings.kind]
+    specs = network(LayerSpecs(), settings, input_shape, num_outputs)
+    return size_of_layers(specs, input_shape, is_torch=settings.engine == "torch")
+
+
 def torch_blocks(
     settings: job.Model,
     *,
@@ -185,6 +185,7 @@ def torch_blocks(
     domain: DomainAxis | None = None,
     experts: ExpertAxis | None = None,
     in_stages: bool = False,
+    size_check: SizeCheck | None = None,
 ) -> Blocks:
     """A torch model on the CPU: that of `settings.factory`, with keyed dropout, or the built-in `settings.kind`.
 
@@ -201,6 +202,7 @@ def torch_blocks(
         experts: the ranks that divide the experts; without it, this rank has all of them.
         in_stages: the model will be divided into stages: so also for a user's own model, large weights are allocated
             only in blocks that are built.
+        size_check: for a user's own model.
 
     Raises ModelError if the shapes do not fit or the factory cannot be used.
     """
@@ -210,7 +212,7 @@ def torch_blocks(
         from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 
         sizes: dict[str, Any] = {"input_shape": input_shape, "num_outputs": num_outputs, "seed": seed, "dtype": dtype}
-        return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages))
+        return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages, size_check=size_check))
     from hpctrain.models.layers.torch_layers import TorchLayers
 
     axes: dict[str, Any] = {
@@ -223,7 +225,14 @@ def torch_blocks(
 
 
 def own_module(
-    settings: job.Model, *, input_shape: tuple[int, ...], num_outputs: int, seed: int, dtype: str, deferred: bool
+    settings: job.Model,
+    *,
+    input_shape: tuple[int, ...],
+    num_outputs: int,
+    seed: int,
+    dtype: str,
+    deferred: bool,
+    size_check: SizeCheck | None = None,
 ) -> torch.nn.Module:
     """The module of `settings.factory`, with keyed dropout. Arguments as for `torch_blocks`.
 
@@ -237,7 +246,9 @@ def own_module(
     from hpctrain.models.own_model.torch_deferred_init import stand_in
 
     torch_dtype = getattr(torch, dtype)
-    model = call_factory(settings, input_shape=input_shape, num_outputs=num_outputs, seed=seed, deferred=deferred)
+    model = call_factory(
+        settings, input_shape=input_shape, num_outputs=num_outputs, seed=seed, deferred=deferred, size_check=size_check
+    )
     stand_in(model, torch_dtype)
     replace_dropout(model, seed)
     mark_tables(model)

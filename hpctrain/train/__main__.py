@@ -86,17 +86,19 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
     except HpctrainError as error:
         return _refuse(error, world.group.rank == 0)
     staged = _stage(job, world)
+    from hpctrain.train.forecast.memory_check import explained
     from hpctrain.train.run import Session, run_job
 
     keep_freed_memory()
     session = Session(job, world, staged, loaded.record, loaded.notes)
     try:
         status = run_job(session)
-    except BaseException as error:
-        _close(session, error)
-        if isinstance(error, StoreUnavailableError) and error.is_everywhere:
-            return _refuse(error, world.group.rank == 0)
-        end_world(error, world.group.comm, session.run_dir.rank_log(world.group.rank) if session.run_dir else None)
+    except BaseException as raised:
+        failure = explained(raised, session.job, world.group.rank)
+        _close(session, failure)
+        if isinstance(failure, StoreUnavailableError) and failure.is_everywhere:
+            return _refuse(failure, world.group.rank == 0)
+        end_world(failure, world.group.comm, session.run_dir.rank_log(world.group.rank) if session.run_dir else None)
     return Preempted.exit_code if status == "preempted" else 0
 
 

@@ -37,7 +37,9 @@ from hpctrain.train.balance import Balance
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.engines.build_engine import as_learned, build_engine, import_library, open_blocks
 from hpctrain.train.engines.engine import Engine
-from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, time_model
+from hpctrain.train.forecast.free_memory import Room
+from hpctrain.train.forecast.memory_check import agreed_room, size_check
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, num_accumulated, time_model
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.resume import position_keys
 from hpctrain.train.timing.step_timer import StepTimer
@@ -92,7 +94,7 @@ def build_trainer(
     if job.parallel.strategy == "auto":
         from hpctrain.train.forecast.choose_strategy import choose_together
 
-        choice = choose_together(job, data, group)
+        choice = choose_together(job, data, group, size_check(job, data.train, mesh, agreed_room(job, group)))
         job, expected = choice.taken.job, choice.taken.step
         if mesh != (mesh := Plan.fit(job.parallel, group.size)):
             Plan.close_axes(axes, group)
@@ -111,7 +113,7 @@ def build_trainer(
         job.parallel,
         axes=axes,
         algorithm=job.comm.algorithm,
-        accumulate_batches=job.training.accumulate,
+        accumulate_batches=num_accumulated(job, group.size, len(data.train)),
         bucket_bytes=job.comm.bucket_bytes,
         seed=job.run.seed,
         micro_batches=micro_batches,
@@ -210,7 +212,8 @@ def _build_engine(
     """
     tensor, domain = tensor_axis(axes["tensor"], job.parallel.tensor_communication), domain_axis(axes["domain"])
     experts = expert_axis(axes["experts"])
-    blocks = ranks.each(lambda: open_blocks(job, data, tensor, domain, experts, ranks))
+    fits = size_check(job, data.train, Plan.fit(job.parallel, group.size), agreed_room(job, group))
+    blocks = ranks.each(lambda: open_blocks(job, data, tensor, domain, experts, ranks, fits))
     cut = cut_model(job, data, blocks, group, axes, before)
     timings, expected = cut.timings if cut else None, None
     if job.run.forecast and not timings and not is_timed:
@@ -261,9 +264,10 @@ def _open_for_all(
         place = place * axes[axis].size + axes[axis].rank
     replicas = group.comm.split(place, axes["data"].rank * axes["experts"].size + axes["experts"].rank)
     readers = RankGroup(replicas.rank, replicas.size, replicas.gather_objects)
+    room = Room.here(group.local_size)
     try:
         with retries.in_use():
-            data = ranks.each(lambda: _open_staged_data(job, staged, readers))
+            data = ranks.each(lambda: _open_staged_data(job, staged, readers, room))
     except StoreUnavailableError as error:
         error.is_everywhere = True
         raise
@@ -271,10 +275,10 @@ def _open_for_all(
     return data
 
 
-def _open_staged_data(job: Job, staged: StagedCopies, ranks: RankGroup) -> OpenedData:
+def _open_staged_data(job: Job, staged: StagedCopies, ranks: RankGroup, room: Room) -> OpenedData:
     """Reads from copies if there are some; notes on the data name the original files."""
     try:
-        data = _open_data(job.model_copy(update={"data": staged.data(job.data)}), ranks)
+        data = _open_data(job.model_copy(update={"data": staged.data(job.data)}), ranks, room)
     except DataError as error:
         raise DataError(staged.original(str(error))) from error
     data = as_learned(job, data)
@@ -283,11 +287,13 @@ def _open_staged_data(job: Job, staged: StagedCopies, ranks: RankGroup) -> Opene
     )
 
 
-def _open_data(job: Job, ranks: RankGroup) -> OpenedData:
+def _open_data(job: Job, ranks: RankGroup, room: Room) -> OpenedData:
     """With all ranks together; or, for reproducible training, each alone, because means over ranks are rounded
     differently.
     """
-    open_as = partial(open_data, dtype=job.training.dtype, loss=job.loss, for_images=job.sees_images)
+    open_as = partial(
+        open_data, dtype=job.training.dtype, loss=job.loss, for_images=job.sees_images, free_bytes=room.rank_bytes
+    )
     if not job.training.reproducible:
         return open_as(job.data, rank=ranks.rank, size=ranks.size, gather=ranks.gather)
     everything = job.data.model_copy(update={"partition": "batch"})

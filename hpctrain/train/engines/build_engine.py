@@ -18,7 +18,8 @@ from hpctrain.errors import EnvironmentProblem, ModelError, SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.blocks import Blocks, Stage
-from hpctrain.models.build import nn_blocks, own_module, torch_blocks
+from hpctrain.models.build import built_in_size, nn_blocks, own_module, torch_blocks
+from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -50,15 +51,19 @@ def open_blocks(
     domain: DomainAxis | None = None,
     experts: ExpertAxis | None = None,
     ranks: RankGroup | None = None,
+    size_check: SizeCheck | None = None,
 ) -> Blocks:
     """The model of a job, cut into blocks. The blocks of a built-in model have no memory yet.
 
     `tensor`: the ranks that divide its layers, `domain`: its images, `experts`: its experts; without one, this rank has
     all of them. `ranks`: all ranks of the job, which must all call; without them, this process is alone.
+    `size_check`: gets the size of the whole model before it takes much memory.
 
     Raises ModelError if model and data do not fit together, or ranks cannot divide the layers.
     """
     check_sequences(job, data.train.sample_shape)
+    if size_check and not job.model.factory:
+        size_check.check(built_in_size(job.model, data.train.sample_shape, data.train.num_outputs))
     if tensor and job.parallel.sequence_parallel:
         tensor = replace(tensor, positions=data.train.sample_shape[0])
     if tensor and job.data.partition == "feature":
@@ -74,15 +79,17 @@ def open_blocks(
     }
     if job.model.engine == "torch":
         if job.model.factory and tensor and tensor.size > 1:
-            return _share_out(job, data, tensor, ranks or RankGroup(0, 1, lambda value: [value]))
-        return torch_blocks(job.model, **sizes, in_stages=job.parallel.pipeline != 1)
+            return _share_out(job, data, tensor, ranks or RankGroup(0, 1, lambda value: [value]), size_check)
+        return torch_blocks(job.model, **sizes, in_stages=job.parallel.pipeline != 1, size_check=size_check)
     return nn_blocks(job.model, import_module(job.model.engine), **sizes)
 
 
-def _share_out(job: Job, data: OpenedData, axis: TensorAxis, ranks: RankGroup) -> Blocks:
+def _share_out(job: Job, data: OpenedData, axis: TensorAxis, ranks: RankGroup, size_check: SizeCheck | None) -> Blocks:
     """A model of the user's own, with its layers divided as it specifies. All of `ranks`."""
     sizes: dict[str, Any] = {"input_shape": data.train.sample_shape, "num_outputs": data.train.num_outputs}
-    module = own_module(job.model, **sizes, seed=job.run.seed, dtype=job.training.dtype, deferred=True)
+    module = own_module(
+        job.model, **sizes, seed=job.run.seed, dtype=job.training.dtype, deferred=True, size_check=size_check
+    )
     held = data.train.held
     inputs, _ = data.train.read(np.resize(np.arange(len(data.train))[:2] if held is None else held[:2], 2))
     return share_module(module, axis, inputs, ranks, in_stages=job.parallel.pipeline != 1)
@@ -127,6 +134,7 @@ def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
     from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
     from hpctrain.train.engines.torch_engine import TorchEngine
 
+    _check_rates(job)
     stage = build()
     device = use_torch_device(job, group)
     model = stage.model.to(device)
@@ -157,6 +165,21 @@ def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
         is_own=bool(job.model.factory) and not stage.classes,
         label_smoothing=job.training.label_smoothing,
     )
+
+
+def _check_rates(job: Job) -> None:
+    """Raise SettingsError for factors of the update that the dtype cannot hold, at which torch's optimizers fail."""
+    settings, most = job.optimizer, float(np.finfo(job.training.dtype).max) / 100  # Adam's first step is larger
+    largest = {
+        "optimizer.lr": settings.lr,
+        "optimizer.lr x optimizer.lr_factors": settings.lr * max(settings.lr_factors.values(), default=1.0),
+        "optimizer.weight_decay": 0.0 if settings.weight_decay == "auto" else settings.weight_decay,
+    }
+    for name, number in largest.items():
+        if number > most:
+            raise SettingsError(
+                f"{name} is {number:g}, but must be at most {most:.2g} for {job.training.dtype} in torch"
+            )
 
 
 def _trained(model: Any) -> list[Any]:

@@ -12,11 +12,12 @@ from typing import Protocol
 from hpctrain.collectives.group import Group
 from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.data.open import OpenedData
-from hpctrain.errors import ModelError, SettingsError
+from hpctrain.errors import MemoryShortage, ModelError, SettingsError
 from hpctrain.formatting import columns, duration, interval, percent, size
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.blocks import Blocks
+from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.parallel_plan import Plan
@@ -26,6 +27,7 @@ from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, m
 from hpctrain.train.forecast.free_memory import free_bytes, num_gpus_of
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import largest_micro_batch, step_schedule
+from hpctrain.train.forecast.size_forecast import NotTimed, timing_check
 from hpctrain.train.forecast.step_forecast import forecast, num_steps, open_alone
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
@@ -195,14 +197,14 @@ def choose(
     return _take(options, free, "")
 
 
-def choose_together(job: Job, data: OpenedData, group: Group) -> StrategyChoice:
+def choose_together(job: Job, data: OpenedData, group: Group, size_check: SizeCheck | None = None) -> StrategyChoice:
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
     nodes = time_nodes(group, num_gpus_of(job))
     free = min(group.comm.gather_objects(free_bytes(job, group.local_size)))
 
     def find() -> StrategyChoice:
-        return choose(job, group.size, nodes, TimedBlocks(job, data, group, free), free)
+        return choose(job, group.size, nodes, TimedBlocks(job, data, group, free, size_check), free)
 
     found = ranks.collect(lambda: find() if group.rank == 0 else None)[0]
     assert found is not None
@@ -213,15 +215,26 @@ def choose_alone(job: Job, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
     """The choice for `num_ranks` ranks, based on measurements of this process alone."""
     alone, data = open_alone(job)
     free = free_bytes(job, nodes.ranks_per_node)
-    return choose(job, num_ranks, nodes, TimedBlocks(job, data, alone, free), free, thorough=True)
+    num_samples = -(-(job.training.batch_per_rank * num_ranks or job.training.batch_size) // num_ranks)
+    size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
+    try:
+        return choose(job, num_ranks, nodes, TimedBlocks(job, data, alone, free, size_check), free, thorough=True)
+    except NotTimed as reason:
+        raise MemoryShortage(
+            f"parallel.strategy=auto must time the model, but {reason}. With another parallel.strategy, memory and "
+            "traffic are shown without timing"
+        ) from None
 
 
 class TimedBlocks:
     """The blocks of a model, timed when they are first needed."""
 
-    def __init__(self, job: Job, data: OpenedData, group: Group, free: float) -> None:
+    def __init__(
+        self, job: Job, data: OpenedData, group: Group, free: float, size_check: SizeCheck | None = None
+    ) -> None:
         """`free`: bytes that this rank may use."""
         self._job, self._data, self._group, self._free = job, data, group, free
+        self._size_check = size_check
         self._found: dict[tuple[int, int, int, bool], Sequence[BlockCost]] = {}
         self._overheads: dict[int, float] = {}  # by the number of micro-batches
 
@@ -232,6 +245,7 @@ class TimedBlocks:
 
     def blocks(self, tensor: int, domain: int, num_samples: int, splits_backward: bool) -> Sequence[BlockCost]:
         """See `Costs`. A model that cannot be cut is one block."""
+        num_samples = min(num_samples, len(self._data.train))
         key = (tensor, domain, num_samples, splits_backward)
         if key not in self._found:
             axes = TensorAxis(size=tensor), DomainAxis(size=domain)
@@ -246,7 +260,7 @@ class TimedBlocks:
     def overhead(self, costs: Sequence[BlockCost], num_samples: int, micro_batches: int) -> float:
         """See `Costs`. Measured for the whole model, and 0 for one that cannot be cut."""
         if micro_batches not in self._overheads:
-            sizes = num_samples, micro_batches
+            sizes = min(num_samples, len(self._data.train)), micro_batches
             self._overheads[micro_batches] = (
                 measure_overhead(self._job, self._data, self._group, self._whole, costs, *sizes, self._free)
                 if self._can_be_cut
@@ -260,13 +274,14 @@ class TimedBlocks:
 
     @cached_property
     def _whole(self) -> Blocks:
-        return open_blocks(self._job, self._data)
+        return open_blocks(self._job, self._data, size_check=self._size_check)
 
     @cached_property
     def _can_be_cut(self) -> bool:
+        whole = self._whole
         try:
-            self._whole.check(first_samples(self._data, 2).inputs, same_bits=self._job.training.reproducible)
-            return len(self._whole.names) > 1
+            whole.check(first_samples(self._data, 2).inputs, same_bits=self._job.training.reproducible)
+            return len(whole.names) > 1
         except ModelError:
             return False
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import resource
+from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.comm.available_memory import free_memory
+from hpctrain.comm.available_memory import free_memory, left_by_ulimit
+from hpctrain.formatting import count, size
 from hpctrain.job.settings import Job
 
 _COUNTED_SHARE = 0.8
@@ -16,10 +19,53 @@ measures how much.
 """
 
 
+@dataclass(frozen=True)
+class Room:
+    """The most host memory that ranks could still get.
+
+    Attributes:
+        node_bytes: for all ranks of the node together, within the limit of their cgroup, and with free swap space.
+        ranks_per_node: that share them.
+        process_bytes: what `ulimit -v` leaves to one rank.
+    """
+
+    node_bytes: float
+    ranks_per_node: int
+    process_bytes: float
+
+    @classmethod
+    def here(cls, ranks_per_node: int) -> Room:
+        """The room of this process now."""
+        swap = re.search(r"^SwapFree:\s+(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
+        return cls(
+            free_memory() + 1024 * int(swap[1] if swap else 0), ranks_per_node, left_by_ulimit(resource.RLIMIT_AS)
+        )
+
+    @property
+    def rank_bytes(self) -> float:
+        """The equal share of one rank."""
+        return min(self.node_bytes / self.ranks_per_node, self.process_bytes)
+
+    def __str__(self) -> str:
+        """The tighter of the two limits, as a clause."""
+        if self.rank_bytes == self.process_bytes:
+            return f"ulimit -v leaves it {size(self.process_bytes)}"
+        return f"{size(self.node_bytes)} are free for {count(self.ranks_per_node, 'rank')} on the node"
+
+    @staticmethod
+    def limit_in_words() -> str:
+        """A sentence to append to a message if the shell limits the memory of this process; otherwise empty."""
+        for option, kind in {"-v": resource.RLIMIT_AS, "-d": resource.RLIMIT_DATA}.items():
+            if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+                return f". ulimit {option} allows a process {size(limit)}"
+        return ""
+
+
 def free_bytes(job: Job, ranks_per_node: int) -> float:
     """Free memory for one rank: its equal share of the device that the job computes on; inf if unknown."""
     if not (num_gpus := num_gpus_of(job)):
-        return _COUNTED_SHARE * min(free_memory() / ranks_per_node, _left_by_limits())
+        by_limits = min(left_by_ulimit(resource.RLIMIT_AS), left_by_ulimit(resource.RLIMIT_DATA))
+        return _COUNTED_SHARE * min(free_memory() / ranks_per_node, by_limits)
     if job.model.engine == "cupy":
         import cupy
 
@@ -45,12 +91,3 @@ def num_gpus_of(job: Job) -> int:
 
 def _of_gpu(num_bytes: int, num_gpus: int, ranks_per_node: int) -> float:
     return _COUNTED_SHARE * num_bytes / -(-ranks_per_node // num_gpus)
-
-
-def _left_by_limits() -> float:
-    """The memory that the shell's `ulimit -v` and `ulimit -d` still allow to this process."""
-    pages = Path("/proc/self/statm").read_text().split()
-    taken = {resource.RLIMIT_AS: int(pages[0]), resource.RLIMIT_DATA: int(pages[5])}
-    limits = {kind: resource.getrlimit(kind)[0] for kind in taken}
-    left = (its - taken[kind] * resource.getpagesize() for kind, its in limits.items() if its != resource.RLIM_INFINITY)
-    return min(left, default=float("inf"))

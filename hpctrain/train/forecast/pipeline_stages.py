@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Any
 
 from hpctrain.collectives.group import Group
@@ -125,7 +126,7 @@ def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> Mode
     axes = Plan.fit(job.parallel, world.size).axes
     replicas = axes["data"] * axes["experts"]
     schedule = step_schedule(job, replicas, axes["pipeline"])
-    num_samples = largest_micro_batch(job, replicas, schedule)
+    num_samples = min(largest_micro_batch(job, replicas, schedule), len(data.train))
     nodes = time_nodes(world, num_gpus_of(job))
     memory = min(world.comm.gather_objects(free_bytes(job, world.local_size)))
 
@@ -144,9 +145,16 @@ def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> Mode
     return found
 
 
+def num_accumulated(job: Job, most_replicas: int, num_samples: float = inf) -> int:
+    """`training.accumulate`, without micro-batches that are always empty, because no batch has that many samples."""
+    training = job.training
+    largest_batch = min(training.batch_per_rank * most_replicas or training.batch_size, num_samples)
+    return int(min(training.accumulate, max(largest_batch, 2)))  # with one, strategies would sum in another way
+
+
 def step_schedule(job: Job, replicas: int, stages: int) -> Schedule:
     """What the stages of the replica with the most micro-batches compute and send in a step."""
-    training, number = job.training, job.training.accumulate
+    training, number = job.training, num_accumulated(job, replicas)
     if training.reproducible:
         number = -(-training.micro_batches // replicas)
     elif stages > 1:

@@ -19,6 +19,7 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
 from hpctrain.models.blocks import Blocks, build_stage
+from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -27,9 +28,10 @@ from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
 from hpctrain.train.engines.build_engine import as_learned, import_library, open_blocks
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model
-from hpctrain.train.forecast.free_memory import free_bytes, num_gpus_of
+from hpctrain.train.forecast.free_memory import Room, free_bytes, num_gpus_of
 from hpctrain.train.forecast.node_model import NodeModel
 from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_batch, step_schedule
+from hpctrain.train.forecast.size_forecast import NotTimed, costs_of_shapes, timing_check
 from hpctrain.train.forecast.step_overhead import measure_overhead
 
 
@@ -104,12 +106,16 @@ class JobForecast:
         data_parallel: the same global batch with the whole model on each rank; None if the job already does that.
         batch_size: samples of the global batch.
         free_bytes: memory that a rank would have on a node like this one.
+        not_timed: why the model was not timed; then the seconds of `asked` mean nothing. Empty if it was.
+        frozen_bytes: of a rank's weights that are not trained, if the model was not timed.
     """
 
     asked: MeshStep
     data_parallel: MeshStep | None
     batch_size: int
     free_bytes: float
+    not_timed: str = ""
+    frozen_bytes: float = 0.0
 
 
 def num_steps(job: Job, data: OpenedData, batch_size: int) -> int:
@@ -131,6 +137,7 @@ def open_alone(job: Job) -> tuple[Group, OpenedData]:
         gather=lambda value: [value],
         loss=job.loss,
         for_images=job.sees_images,
+        free_bytes=Room.here(1).rank_bytes,
     )
     return Group(Solo()), as_learned(job, data)
 
@@ -138,18 +145,59 @@ def open_alone(job: Job) -> tuple[Group, OpenedData]:
 def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
     """Time the model on this machine, and estimate a step of `num_ranks` ranks.
 
-    One process; raises the same errors as the job.
+    For a model that is too large for that, only memory and traffic are estimated. One process; raises the same
+    errors as the job.
     """
     mesh = Plan.fit(job.parallel, num_ranks)
     alone, data = open_alone(job)
+    replicas = mesh.axes["data"] * mesh.axes["experts"]
+    # A batch ends with the data. These may be an excerpt, so each replica may have all of them.
+    batch_size = min(job.training.batch_per_rank * replicas or job.training.batch_size, replicas * len(data.train))
+    same_batch = {"batch_size": batch_size, "batch_per_rank": 0}
+    sized = job.model_copy(update={"training": job.training.model_copy(update=same_batch)})
+    schedule = step_schedule(sized, replicas, mesh.axes["pipeline"])
+    num_samples = largest_micro_batch(sized, replicas, schedule)
+    size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
+    try:
+        blocks = _blocks_of_first_rank(job, data, mesh, size_check)
+    except NotTimed as reason:
+        return _from_shapes(sized, data, mesh, nodes, schedule, reason)
+    return _timed(sized, data, alone, mesh, nodes, schedule, blocks)
+
+
+def _blocks_of_first_rank(job: Job, data: OpenedData, mesh: Mesh, size_check: SizeCheck | None = None) -> Blocks:
+    """The first rank has the largest part."""
     tensor, domain = TensorAxis(size=mesh.axes["tensor"]), DomainAxis(size=mesh.axes["domain"])
-    # the first rank has the largest part
-    blocks = open_blocks(job, data, tensor, domain, ExpertAxis(size=mesh.axes["experts"]))
-    replicas, stages = mesh.axes["data"] * mesh.axes["experts"], mesh.axes["pipeline"]
-    batch_size = job.training.batch_per_rank * replicas or job.training.batch_size
+    return open_blocks(job, data, tensor, domain, ExpertAxis(size=mesh.axes["experts"]), size_check=size_check)
+
+
+def _from_shapes(
+    job: Job, data: OpenedData, mesh: Mesh, nodes: NodeModel, schedule: Schedule, reason: NotTimed
+) -> JobForecast:
+    """A user's own model counts as divided evenly."""
+    model, num_chunks, batch_size = reason.model, schedule.placement.num_chunks, job.training.batch_size
+    blocks = None if job.model.factory else _blocks_of_first_rank(job, data, mesh)
+    num_weights = blocks.num_weights if blocks else [model.trained // (num_chunks * mesh.axes["tensor"])] * num_chunks
+    num_samples = largest_micro_batch(job, mesh.axes["data"] * mesh.axes["experts"], schedule)
+    costs, free = costs_of_shapes(job, mesh, model, num_weights, num_samples), free_bytes(job, nodes.ranks_per_node)
+    starts: Sequence[int] = range(1, num_chunks)
+    if blocks and num_chunks > 1:
+        cut = job.parallel.cut
+        starts = fastest_cut(costs, schedule, lambda num_bytes: 0.0, free) if cut == "auto" else cut
+    chunks = chunk_ranges(len(costs), starts, num_chunks)
+    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(job, data, batch_size))
+    if blocks and mesh.axes["experts"] > 1:
+        step = replace(step, shared_bytes=shared_bytes(job, blocks))
+    frozen = model.frozen * np.dtype(job.training.dtype).itemsize / (mesh.axes["pipeline"] * mesh.axes["tensor"])
+    return JobForecast(step, None, batch_size, free, str(reason), frozen)
+
+
+def _timed(
+    job: Job, data: OpenedData, alone: Group, mesh: Mesh, nodes: NodeModel, schedule: Schedule, blocks: Blocks
+) -> JobForecast:
+    num_ranks, stages, batch_size = mesh.size, mesh.axes["pipeline"], job.training.batch_size
     free, steps = free_bytes(job, nodes.ranks_per_node), num_steps(job, data, batch_size)
-    schedule = step_schedule(job, replicas, stages)
-    num_samples = largest_micro_batch(job, replicas, schedule)
+    num_samples = largest_micro_batch(job, mesh.axes["data"] * mesh.axes["experts"], schedule)
     if mesh.axes["data"] == num_ranks:
         costs = [measure_model(job, data, alone, blocks, num_samples)]
         overhead = measure_overhead(job, data, alone, blocks, costs, num_samples, schedule.micro_batches, free)
@@ -172,8 +220,6 @@ def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
             # raises an error if it is impossible
             build_stage(blocks, {chunk: chunks[chunk] for chunk in schedule.placement.chunks_of(stage)})
 
-    same_batch = {"batch_size": batch_size, "batch_per_rank": 0}
-    job = job.model_copy(update={"training": job.training.model_copy(update=same_batch)})
     blocks, one_stage = open_blocks(job, data), step_schedule(job, num_ranks, 1)
     num_samples = largest_micro_batch(job, num_ranks, one_stage)
     whole = (

@@ -135,7 +135,7 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", f"model.engine={engine}"])
     blocks, alone = open_blocks(job, digits), Group(Solo())
     costs = measure_blocks(job, digits, alone, blocks, 3, False)
-    quick = [replace(its, forward=0.0, backward_input=0.0, backward_weight=0.0) for its in costs]
+    quick = [replace(its, forward=0.0, backward_input=0.0, backward_weight=0.0, update=0.0) for its in costs]
     seconds = iter([0.25, 1.0])  # of the passes and the update, then of the whole step
 
     def run_once(work: Callable[[], object], repeats: int, like: object) -> float:
