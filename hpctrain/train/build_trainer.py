@@ -76,7 +76,9 @@ def build_trainer(
         Candidates(job, group.size, group.local_size).on_its_mesh()
     axes = Plan.axes_of(mesh, group)
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    retries = Retries(is_asked_to_stop=lambda: bool(stop), expect_delay=world.watchdog.recorder.expect_delay)
+    retries = Retries(
+        job.data.retries, job.data.timeout_seconds, lambda: bool(stop), world.watchdog.recorder.expect_delay
+    )
     is_remote = is_url(job.data.path) or is_url(job.data.test_path)
     data = _open_for_all(job, staged, group, axes, ranks, retries)
     is_measured = job.parallel.balance == "measured"

@@ -123,11 +123,11 @@ def results(run: Path) -> list[object]:
 def test_a_run_that_outages_interrupt_ends_as_an_undisturbed_one(
     store: Store, train_all: Callable, settings: str
 ) -> None:
-    store.fails("train/dog/5.png", 1, DOWN)
-    summary = store.train(*settings.split(), code=75)
+    store.fails("train/dog/5.png", 1, 503)
+    summary = store.train(*settings.split(), "data.retries=1", code=75)
     assert summary["status"] == "preempted"
     assert 0 < summary["steps"] < 2 * STEPS_PER_EPOCH  # in the first epoch if both ranks read the image
-    assert "train/dog/5.png is not available: HTTP 503" in summary["error"]
+    assert "train/dog/5.png is not available: HTTP 503 Service Unavailable (2 requests" in summary["error"]
     assert (store.run / "checkpoints" / f"step-{summary['steps']:08d}").is_dir()
     store.fails("test/dog/2.png", 0, DOWN)  # in an evaluation
     assert store.train(*settings.split(), code=75)["steps"] in (STEPS_PER_EPOCH, 2 * STEPS_PER_EPOCH)
