@@ -154,7 +154,7 @@ def test_gradients_that_a_loop_keeps_stay_as_they_were(
 def test_before_torch_2_12_a_loop_is_warned_of_gradients_that_will_change(
     nodes: Group, keep: Callable[[torch.Tensor], torch.Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch_gradients, "hasattr", lambda *_: False, raising=False)  # torch cannot swap memory
+    monkeypatch.setattr(torch_gradients, "hasattr", lambda _, name: name != "_swap_data_ptr_", raising=False)
     model, optimizer = make_trained(group=nodes)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
