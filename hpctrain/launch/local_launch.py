@@ -72,7 +72,7 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
 
 
 @dataclass(frozen=True)
-class _Failure:
+class _FailedRank:
     """The rank that failed first, and how it ended."""
 
     rank: int
@@ -95,7 +95,7 @@ class _Ranks:
     """
 
     def __init__(self, memory: MappedMemory) -> None:
-        self.failure: _Failure | None = None
+        self.failure: _FailedRank | None = None
         self._memory = memory
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -166,7 +166,7 @@ class _Ranks:
             aborts = self._memory.aborts(rank)
             if self.failure is None and (code or aborts):
                 is_explained = aborts or code in (InputError.exit_code, Preempted.exit_code)
-                self.failure = _Failure(rank, self._memory.size, pid, code, is_explained)
+                self.failure = _FailedRank(rank, self._memory.size, pid, code, is_explained)
         if any(self._memory.aborts(rank) for rank in ended):
             self.kill()  # first: a rank that learned of the ending would report it as a second error
         for rank, code in ended.items():

@@ -63,10 +63,14 @@ def test_asynchronous_calls_end_without_threads(launch: Callable) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setting", ["parallel.gradient_sync=replicated", "parallel.gradient_sync=node_shared"])
+@pytest.mark.parametrize(
+    "setting", ["parallel.gradient_sync=replicated", "parallel.gradient_sync=node_shared", "parallel.shard=gradients"]
+)
 def test_the_thread_level_does_not_change_the_weights(launch: Callable, tmp_path: Path, setting: str) -> None:
     for level in ("multiple", "serialized"):
-        done = launch(*TRAIN, setting, f"comm.thread_level={level}", f"run.dir={tmp_path / level}", ranks=3)
+        done = launch(
+            *TRAIN, setting, "comm.bucket_bytes=1", f"comm.thread_level={level}", f"run.dir={tmp_path / level}", ranks=3
+        )
         assert done.returncode == 0
         assert ("thread level is serialized" in done.stdout) == (level == "serialized")
     assert len({json.loads(file.read_text())["weights_sha256"] for file in tmp_path.glob("*/summary.json")}) == 1

@@ -22,6 +22,8 @@ from hpctrain.arrays.library import host_buffer, library_of, stream_of
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.reduce_scatter import reduce_scatter, reduce_scatter_steps
+from hpctrain.comm.background import limited_thread_level
+from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
 from hpctrain.layout.segments import segments
@@ -137,6 +139,8 @@ class BackwardReduceScatter(StatelessGradientSync):
         with self._changed:
             if self._has_no_room():
                 with self._group.calls.piece("room for gradients"):
+                    if limited_thread_level():  # no thread makes room, but this wait does
+                        Backoff().until(lambda: not self._has_no_room())
                     self._changed.wait_for(lambda: not self._has_no_room())
         gradient_buffer = private(like, self._lengths[number])
         with self._changed:
