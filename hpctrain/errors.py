@@ -93,7 +93,12 @@ class StoreUnavailableError(HpctrainError):
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Whether Python, NumPy, CuPy, torch or the system raised it because memory could not be allocated."""
-    if isinstance(error, RuntimeError):  # torch has a class only for the memory of a GPU
-        texts = ("can't allocate memory", "std::bad_alloc")
+    if isinstance(error, RuntimeError | TypeError):  # torch has a class only for the memory of a GPU
+        texts = (
+            "can't allocate memory",
+            "std::bad_alloc",
+            "size calculation overflowed",
+            "Overflow when unpacking long",
+        )
         return type(error).__name__ == "OutOfMemoryError" or any(text in str(error) for text in texts)
     return isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == ENOMEM)

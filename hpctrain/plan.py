@@ -66,8 +66,7 @@ def _parser() -> Parser:
 
 
 def _text(job: Job, num_ranks: int, num_nodes: int, link: str) -> str:
-    thresholds = gc.get_threshold()
-    gc.set_threshold(200_000)  # long schedules are millions of small objects, which would be searched again and again
+    gc.disable()  # a long schedule is millions of small objects, which it would search again and again
     try:
         return "\n".join(_plan(job, num_ranks, num_nodes, link))
     except Exception as error:
@@ -77,7 +76,7 @@ def _text(job: Job, num_ranks: int, num_nodes: int, link: str) -> str:
 
         raise explained(error, job) from error
     finally:
-        gc.set_threshold(*thresholds)
+        gc.enable()
 
 
 def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
@@ -90,11 +89,13 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     from hpctrain.launch.cores import cores_of_node, set_threads
     from hpctrain.launch.environment import chosen_threads
     from hpctrain.parallel.parallel_plan import Plan
+    from hpctrain.train.forecast.memory_check import check_threads
     from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import forecast_job
 
     nodes = NodeModel(num_ranks // num_nodes, link_of(link))
     Plan.fit(job.parallel, num_ranks, [rank // nodes.ranks_per_node for rank in range(num_ranks)])
+    check_threads(job)
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
     if job.parallel.strategy == "auto":

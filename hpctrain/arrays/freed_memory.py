@@ -61,3 +61,17 @@ def freeing_everything() -> Iterator[None]:
     finally:
         gc.collect()
         give_back_freed_memory()
+
+
+@contextmanager
+def only_new_objects() -> Iterator[None]:
+    """Context in which Python's `gc` sees only objects created there, because a search through all objects takes
+    seconds.
+    """
+    had_frozen = gc.get_freeze_count()
+    gc.freeze()
+    try:
+        yield
+    finally:
+        if not had_frozen:
+            gc.unfreeze()

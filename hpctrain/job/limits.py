@@ -18,7 +18,8 @@ RANKS = 2**20
 RANKS_OF_A_NODE = 4096
 STAGES = 256
 MICRO_BATCHES = 100_000
-"""In a step, counted once for each part of the model that computes them."""
+PASSES = 65_536
+"""Forward passes in a step of a pipeline, on all its stages."""
 LAYERS = 10_000
 WIDTH = 10**9
 RUNS = 100_000
@@ -148,11 +149,11 @@ def check_pipeline(stages: int, chunks: int, micro_batches: int) -> None:
     """Raise SettingsError for a pipeline whose schedule is too long. `chunks`: of each stage."""
     if stages > STAGES:
         raise SettingsError(f"parallel.pipeline gives {stages:,} stages, but there may be {_at_most(STAGES)}")
-    if (passes := stages * chunks * micro_batches) > MICRO_BATCHES:
+    if (passes := stages * chunks * micro_batches) > PASSES:
         parts = f"{stages:,} stages (parallel.pipeline)" + f" x {chunks:,} parallel.chunks" * (chunks > 1)
         raise SettingsError(
             f"{parts} x {micro_batches:,} micro-batches are {passes:,} forward passes in a step, but there may be "
-            f"{_at_most(MICRO_BATCHES)}: use fewer parallel.micro_batches (training.micro_batches if reproducible)"
+            f"{_at_most(PASSES)}: use fewer parallel.micro_batches (training.micro_batches if reproducible)"
         )
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from math import prod
 from typing import TYPE_CHECKING, Any
@@ -111,7 +111,7 @@ class KindBlocks:
         num_branches = sum(spec.layer == "residual" for spec in self._specs)
         self._draw = partial(draw, seed=seed, num_branches=num_branches)
 
-    @property
+    @cached_property
     def names(self) -> Sequence[str]:
         """Their positions."""
         return [str(index) for index in range(len(self._specs))]

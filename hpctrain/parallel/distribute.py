@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from numbers import Real
 from typing import Any, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
@@ -121,7 +122,7 @@ def distribute(
         return {**describe_settings(given), **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
-    check_settings({_IN_JOB[name]: value for name, value in given.items() if name in _IN_JOB})
+    _check_arguments(given)
     layers = images = None
     if isinstance(strategy, Plan):
         _materialize(model)
@@ -188,6 +189,18 @@ def distribute(
         images.take_over()
     register(model, optimizer, distribution)
     return model, optimizer
+
+
+def _check_arguments(given: Mapping[str, Any]) -> None:
+    """Raise SettingsError, with the name of the argument, for a value that a job could not have."""
+    if not isinstance(bucket_bytes := given.get("bucket_bytes", 0), Real):
+        raise SettingsError(f"bucket_bytes is {bucket_bytes!r}, but must be a number of bytes")
+    try:
+        check_settings({_IN_JOB[name]: value for name, value in given.items() if name in _IN_JOB})
+    except SettingsError as error:
+        if "training.accumulate" not in str(error):
+            raise
+        raise SettingsError(f"accumulate_batches: {error}") from None
 
 
 @contextmanager

@@ -355,6 +355,12 @@ def micro_batches_of(settings: Parallel, stages: int) -> int:
     return settings.micro_batches or _MICRO_BATCHES_PER_STAGE * stages
 
 
+def check_schedule(settings: Parallel, stages: int, micro_batches: int) -> None:
+    """Raise SettingsError if the schedule of a pipeline would be longer than the limit."""
+    usual_chunks = SCHEDULES[settings.schedule](1, 1, 0).placement.num_chunks
+    check_pipeline(stages, settings.chunks or usual_chunks, micro_batches)
+
+
 def schedule_of(settings: Parallel, stages: int, micro_batches: int) -> Schedule:
     """The schedule of a step: what each stage of a pipeline computes and sends; for one stage, gradient accumulation.
 
@@ -362,5 +368,5 @@ def schedule_of(settings: Parallel, stages: int, micro_batches: int) -> Schedule
     """
     if stages == 1:
         return accumulate(micro_batches)
-    check_pipeline(stages, settings.chunks or 1, micro_batches)
+    check_schedule(settings, stages, micro_batches)
     return lower(SCHEDULES[settings.schedule](stages, micro_batches, settings.chunks), window=stages // 2 + 1)

@@ -38,7 +38,7 @@ from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.engines.build_engine import as_learned, build_engine, import_library, open_blocks
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.free_memory import Room
-from hpctrain.train.forecast.memory_check import agreed_room, size_check
+from hpctrain.train.forecast.memory_check import agreed_room, check_threads, size_check
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, num_accumulated, time_model
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.resume import position_keys
@@ -90,6 +90,7 @@ def build_trainer(
     startup.end("data")
     # The import of torch takes a different time on each rank: a rank that fails waits for the others, and all fail
     # together.
+    ranks.each(partial(check_threads, job))
     ranks.each(lambda: import_library(job.model.engine))
     startup.end("import")
     choice = expected = None

@@ -8,11 +8,10 @@ from importlib.util import find_spec
 
 from hpctrain.data.open import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
-from hpctrain.job.limits import check_pipeline
 from hpctrain.job.settings import Job
 from hpctrain.models.build import check_shape
 from hpctrain.models.own_model.factory import check_factory
-from hpctrain.parallel.parallel_plan import Plan, micro_batches_of
+from hpctrain.parallel.parallel_plan import Plan, check_schedule, micro_batches_of
 from hpctrain.train.callbacks.exports import check_installed
 from hpctrain.train.engines.build_engine import check_sequences, import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
@@ -25,7 +24,7 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
     """
     mesh = Plan.fit(job.parallel, world_size, [rank * num_nodes // world_size for rank in range(world_size)])
     if (stages := mesh.axes["pipeline"]) > 1 and not job.training.reproducible:
-        check_pipeline(stages, job.parallel.chunks or 1, micro_batches_of(job.parallel, stages))
+        check_schedule(job.parallel, stages, micro_batches_of(job.parallel, stages))
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
     shape = sample_shape(job.data, for_images=job.sees_images, loss=job.loss)

@@ -41,6 +41,11 @@ def limited(launch: Callable, tmp_path: Path) -> Callable[..., Any]:
         pytest.param("model.hidden=[1000000000] model.engine=torch", 0, "model.hidden=", marks=slow),
         pytest.param("model.hidden=[100000,100000] parallel.pipeline=2", 2, "model.hidden=", marks=slow),
         pytest.param("model.hidden=[100000,100000] parallel.strategy=auto", 2, "model.hidden=", marks=slow),
+        pytest.param("model.engine=torch run.threads=4096", 0, "run.threads=4096", marks=slow),
+        pytest.param("model.engine=torch optimizer.lr=1e300", 0, "optimizer.lr is 1e+300", marks=slow),
+        pytest.param(
+            "model.kind=tree_lstm data.source=functions data.context=10000000", 0, "data.context=", marks=slow
+        ),
         pytest.param(GPT_7B, 0, "model.layers=32 and model.width=4096", marks=slow),
         pytest.param(f"{GPT} data.context=20000", 0, "data.context=20000", marks=slow),
         pytest.param("model.kind=unet data.source=burgers data.grid=[100000,100000]", 0, "data.grid=", marks=slow),
@@ -80,7 +85,7 @@ def test_an_allocation_that_fails_later_is_explained(limited: Callable) -> None:
         pytest.param("--ranks 1048576 --nodes 1048576 parallel.pipeline=2", "directions", marks=slow),
         pytest.param("--ranks 1048576 parallel.gradient_sync=replicated comm.algorithm=swing", "total", marks=slow),
         pytest.param("--ranks 1048576 --nodes 256 training.reproducible=true", "total", marks=slow),
-        pytest.param("--ranks 2 parallel.pipeline=2 parallel.micro_batches=50000", "schedule", marks=slow),
+        pytest.param("--ranks 2 parallel.pipeline=2 parallel.micro_batches=32768", "schedule", marks=slow),
         pytest.param(f"{GPT} model.layers=10000 --ranks 128 parallel.pipeline=128", "stage 127", marks=slow),
         pytest.param(f"training.batch_size={10**30} training.accumulate=100000", "1,438 samples", marks=slow),
     ],

@@ -171,3 +171,24 @@ def test_layers_of_a_model_of_ones_own(capsys: pytest.CaptureFixture[str]) -> No
     assert plan(capsys, *own)["weights"] == [*size(4 * (50 * 65 + 50 * 10 + 10 + 5 * 11)).split()]
     assert main([*own, "model.options.lacking=contraction"]) == 2
     assert '"contraction" needs complete activations, but gets divided ones' in capsys.readouterr().err
+
+
+def test_a_model_that_cannot_be_timed_is_planned_from_its_shapes(capsys: pytest.CaptureFixture[str]) -> None:
+    """Two layers of 10^12 weights, each on its own stage of 8 ranks."""
+    model = (*MLP, "model.hidden=[1000000,1000000,1000000]")
+    rows = plan(capsys, *model, "parallel.pipeline=2", "parallel.tensor=8", "--ranks", "16", "--nodes", "2")
+    assert rows["gradients"] == ["500", "GB", "500", "GB"]
+    assert rows["optimizer"] == ["1", "TB", "1", "TB"]
+    assert any(name.startswith("no forecast of the time: the mlp with model.hidden=") for name in rows)
+    assert "total" in rows
+    assert "samples a second" not in rows
+    assert main([*model, "parallel.strategy=auto", "--ranks", "16"]) == 2
+    assert "parallel.strategy=auto must time the model" in capsys.readouterr().err
+
+
+def test_a_long_timing_must_be_asked_for(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.train.forecast.size_forecast._MOST_WEIGHTS", 1000)
+    from_shapes, timed = plan(capsys, *MLP), plan(capsys, *MLP, "run.forecast=true")
+    assert any(name.endswith("set run.forecast=true") for name in from_shapes)
+    assert "samples a second" in timed
+    assert all(from_shapes[name] == timed[name] for name in ("weights", "gradients", "optimizer"))

@@ -52,14 +52,17 @@ class Functions(Source):
         if not trees:
             raise DataError(f"{folder} contains no functions with at most {context} nodes: increase data.context")
         self.name = "functions of Python's library"
-        self._trees, self._targets, self._lengths = np.stack(trees), np.array(targets, np.int64), np.array(lengths)
+        self._trees, self._targets, self._lengths = trees, np.array(targets, np.int64), np.array(lengths)
 
     def __len__(self) -> int:
         return len(self._trees)
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these rows."""
-        return self._trees[rows], self._targets[rows]
+        padded = np.zeros((len(rows), *self.input_shape), np.int64)
+        for sample, row in zip(padded, rows.tolist(), strict=True):
+            sample[: len(self._trees[row])] = self._trees[row]
+        return padded, self._targets[rows]
 
     def split(self, rows: Indices, fraction: float, seed: int) -> tuple[Indices, Indices]:
         """Holds out complete files, like the text of the library."""
@@ -90,14 +93,14 @@ def _functions(file: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
 
 
 def _encode(function: ast.AST, context: int) -> np.ndarray | None:
-    """(context, 2) int64; None if the tree is larger."""
-    tree = np.zeros((context, 2), np.int64)
+    """(nodes, 2) int64; None if the tree has more nodes than `context`."""
+    tree = []
     waiting, size = [(function, 0, False)], 0
     while waiting:
         node, parent, is_second = waiting.pop()
         if size == context:
             return None
-        tree[size] = 1 + _NODES.index(type(node).__name__) + is_second * len(_NODES), parent
+        tree.append((1 + _NODES.index(type(node).__name__) + is_second * len(_NODES), parent))
         children = [
             (child, size, field in _SECOND_PLACES)
             for field, value in ast.iter_fields(node)
@@ -106,7 +109,7 @@ def _encode(function: ast.AST, context: int) -> np.ndarray | None:
         ]
         waiting += reversed(children)
         size += 1
-    return tree
+    return np.array(tree, np.int64)
 
 
 def _may_pass(statements: Sequence[ast.stmt]) -> bool:

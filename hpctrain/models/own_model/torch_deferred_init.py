@@ -6,7 +6,6 @@ needs, it repeats their operations, which gives bitwise identical values.
 
 from __future__ import annotations
 
-import gc
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-from hpctrain.arrays.freed_memory import returning_freed_memory
+from hpctrain.arrays.freed_memory import only_new_objects, returning_freed_memory
 from hpctrain.formatting import size
 from hpctrain.models.own_model.torch_init_recorder import RECORDER, AsOnCPU, Recorder, exchange
 
@@ -39,7 +38,7 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     recorder = Recorder()
     states = random.getstate(), np.random.get_state()
     try:
-        with _only_new_objects(), returning_freed_memory():
+        with only_new_objects(), returning_freed_memory():
             with AsOnCPU(recorder), recorder:
                 module = make(*args, **kwargs)
             if isinstance(module, torch.nn.Module):
@@ -55,20 +54,6 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     note = f"each rank has first created the whole model ({whole}), because its function cannot be recorded: {reason}"
     object.__setattr__(module, _WHOLE, note)
     return module
-
-
-@contextmanager
-def _only_new_objects() -> Iterator[None]:
-    """Context in which Python's `gc` sees only objects created there, because a search through all objects takes
-    seconds.
-    """
-    had_frozen = gc.get_freeze_count()
-    gc.freeze()
-    try:
-        yield
-    finally:
-        if not had_frozen:
-            gc.unfreeze()
 
 
 def why_whole(module: torch.nn.Module) -> Sequence[str]:

@@ -117,6 +117,7 @@ def import_library(engine: str) -> None:
     """Import the library of `engine`. Raises EnvironmentProblem if it is not installed."""
     if sys.modules.get(engine):
         return
+    was_enabled = gc.isenabled()
     gc.disable()  # torch creates 165,000 permanent objects: garbage collection takes a tenth of the import
     try:
         import_module(engine)
@@ -124,7 +125,8 @@ def import_library(engine: str) -> None:
         raise EnvironmentProblem(_missing(engine, error)) from error
     finally:
         gc.freeze()
-        gc.enable()
+        if was_enabled:
+            gc.enable()
 
 
 def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:

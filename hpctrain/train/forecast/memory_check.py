@@ -6,6 +6,7 @@ the ranks that divide it, and messages, temporary arrays and Python itself count
 
 from __future__ import annotations
 
+import resource
 import socket
 from dataclasses import dataclass
 from math import prod
@@ -14,6 +15,7 @@ from operator import attrgetter
 import numpy as np
 
 from hpctrain.collectives.group import Group
+from hpctrain.comm.available_memory import left_by_ulimit
 from hpctrain.data.dataset import Dataset
 from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
 from hpctrain.formatting import count, listed, size
@@ -31,6 +33,7 @@ _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layer
 _OF_SAMPLES = ("data.context", "data.grid", "data.categories")
 _MOST_SHOWN = 60  # characters of the value of a setting
 _SMALL_SHARE = 1 / 16  # of the memory of a rank, that a factory may allocate before its weights are counted
+_STACK_BYTES = 2**21  # of a thread in glibc, if ulimit -s is unlimited
 _DIVIDE = "divide it over more ranks and nodes (parallel.shard, parallel.pipeline, parallel.tensor)"
 
 
@@ -59,6 +62,17 @@ def agreed_room(job: Job, group: Group) -> Room:
     rooms = group.comm.gather_objects(Room.here(group.local_size))
     may_differ = job.parallel.pipeline != 1 or job.parallel.strategy == "auto"
     return (max if may_differ else min)(rooms, key=attrgetter("rank_bytes"))
+
+
+def check_threads(job: Job) -> None:
+    """Raise MemoryShortage if `ulimit -v` leaves no room for the stacks of torch's threads: OpenMP would exit."""
+    stack, left = resource.getrlimit(resource.RLIMIT_STACK)[0], left_by_ulimit()
+    needed = (job.run.threads - 1) * (_STACK_BYTES if stack == resource.RLIM_INFINITY else stack)
+    if job.model.engine == "torch" and needed > left:
+        raise MemoryShortage(
+            f"run.threads={job.run.threads} needs {size(needed)} for stacks, but ulimit -v leaves {size(left)}: use "
+            "fewer threads"
+        )
 
 
 def size_check(job: Job, train: Dataset, mesh: Mesh, room: Room) -> SizeCheck:

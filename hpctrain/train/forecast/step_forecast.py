@@ -8,6 +8,7 @@ from math import prod
 
 import numpy as np
 
+from hpctrain.arrays.freed_memory import only_new_objects
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.costs.mesh_step import MeshStep
@@ -158,11 +159,12 @@ def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
     schedule = step_schedule(sized, replicas, mesh.axes["pipeline"])
     num_samples = largest_micro_batch(sized, replicas, schedule)
     size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
-    try:
-        blocks = _blocks_of_first_rank(job, data, mesh, size_check)
-    except NotTimed as reason:
-        return _from_shapes(sized, data, mesh, nodes, schedule, reason)
-    return _timed(sized, data, alone, mesh, nodes, schedule, blocks)
+    with only_new_objects():  # garbage is collected after each block, and a schedule may be millions of objects
+        try:
+            blocks = _blocks_of_first_rank(job, data, mesh, size_check)
+        except NotTimed as reason:
+            return _from_shapes(sized, data, mesh, nodes, schedule, reason)
+        return _timed(sized, data, alone, mesh, nodes, schedule, blocks)
 
 
 def _blocks_of_first_rank(job: Job, data: OpenedData, mesh: Mesh, size_check: SizeCheck | None = None) -> Blocks:

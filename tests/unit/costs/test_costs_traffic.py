@@ -7,10 +7,10 @@ import pytest
 from hpctrain.costs.collectives import MODELS, Path
 from hpctrain.costs.fabric import Crossbar
 from hpctrain.costs.links import Link, Links
-from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce
+from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, naive, pairwise
 from hpctrain.costs.network import Network
 from hpctrain.costs.simulate import simulate
-from hpctrain.costs.traffic import LINK_COLUMNS, Allocation, Load, Machine, Traffic, traffic_of
+from hpctrain.costs.traffic import LINK_COLUMNS, Allocation, Load, Machine, Traffic, all_to_all, one_by_one, traffic_of
 from hpctrain.errors import SettingsError
 
 LINKS = Links(messages=Link(1e-6, 1e-11), shared=Link(5e-7, 2e-12), between=Link(2e-6, 4e-11))
@@ -75,3 +75,10 @@ def test_ranks_of_one_machine_share_its_cores_whatever_nodes_they_are_on() -> No
     assert crowd(64, 8, Machine(cores=4)) == (2, 3)
     namespaces = Machine(nodes=4, cores=2)
     assert [crowd(size, 1, namespaces) for size in (1, 2, 4, 8)] == [(1, 0), (1, 1), (2, 1), (2, 1)]
+
+
+@pytest.mark.parametrize(("size", "ranks_per_node"), [(1, 1), (5, 8), (6, 3), (7, 1), (12, 2), (20, 5)])
+def test_closed_forms_are_the_sums_over_their_steps(size: int, ranks_per_node: int) -> None:
+    ranks = Allocation(size, ranks_per_node)
+    assert all_to_all(ranks, 8.0) == traffic_of(pairwise(size, 8.0 * size), ranks)
+    assert one_by_one(ranks, 8.0) * 2 == traffic_of(naive(size, 8.0), ranks)

@@ -10,14 +10,20 @@ from math import inf
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
+import numpy as np
 import pytest
 from annotated_types import Le, Lt
 from pydantic.fields import FieldInfo
 
+from hpctrain import distribute
+from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
 from hpctrain.errors import InputError, SettingsError
 from hpctrain.job import limits
 from hpctrain.job.describe import settings
 from hpctrain.job.load import load_job, load_parallel
+from hpctrain.nn.linear import Linear
+from hpctrain.optim.sgd import Sgd
 from hpctrain.parallel.parallel_plan import schedule_of
 
 ROOT = Path(__file__).parents[3]
@@ -74,7 +80,7 @@ def test_the_page_has_the_limits_of_the_code(heading: str, in_code: dict[str, fl
 
 
 def test_the_page_has_the_limits_of_products() -> None:
-    products = limits.RANKS, limits.MICRO_BATCHES, limits.VARIANTS, limits.RUNS
+    products = limits.RANKS, limits.PASSES, limits.VARIANTS, limits.RUNS
     assert [limit for limit, _ in table("Products")] == [*map(limits.written, products)]
 
 
@@ -125,6 +131,17 @@ def test_counts_of_a_pipeline_are_limited_together() -> None:
         schedule_of(parallel, 100, 1000)
     with pytest.raises(SettingsError, match=r"parallel\.pipeline gives 16,384 stages"):
         schedule_of(parallel, 16384, 1)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"accumulate_batches": 10**7}, {"micro_batches": 10**12}, {"clip_norm": inf}, {"bucket_bytes": "4M"}],
+    ids=str,
+)
+def test_distribute_refuses_by_name(arguments: dict[str, Any]) -> None:
+    model = Linear(np, 2, 2)
+    with pytest.raises(SettingsError, match=next(iter(arguments))):
+        distribute(model, Sgd(model.named_parameters(), 0.1, 0.0), group=Group(Solo()), **arguments)
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,12 @@ def test_no_other_cut_makes_a_shorter_step(kind: str, stages: int, num_blocks: i
         assert step_seconds(schedule, costs, tuple(found), beta) == pytest.approx(shortest)
 
 
+def test_very_many_blocks_are_cut_into_equal_shares_that_begin_with_weights() -> None:
+    costs = [BlockCost(1.0, 1.0, 1.0, weight_bytes=block % 3 == 0) for block in range(12_000)]
+    assert fastest_cut(costs, schedule_of("1f1b", 4, 4), lambda num_bytes: 0.0) == [3000, 6000, 9000]
+    assert cut_evenly([1.0] * 11_999 + [1e9], [1] * 12_000, 4) == [11_997, 11_998, 11_999]
+
+
 def test_a_deep_model_is_cut_into_parts_that_take_as_long() -> None:
     """96 equal blocks and a head of 4: of 8 stages the last has fewer blocks."""
     costs = [BlockCost(1, 1, 1)] * 96 + [BlockCost(4, 4, 4)]
