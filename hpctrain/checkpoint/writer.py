@@ -64,7 +64,7 @@ class _Rows:
 
 
 @dataclass(frozen=True)
-class _Failure:
+class _WriteFailure:
     """Why a rank could not write, and where: a file and a rank, as the end of a sentence."""
 
     why: str
@@ -98,7 +98,7 @@ class Writer:
         self._num_bytes = 0  # bytes to be written by this rank
         self._is_watched = is_watched
         self._undefined: set[str] = set()
-        self._failure: _Failure | None = None  # the first one
+        self._failure: _WriteFailure | None = None  # the first one
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._syncs: list[Future[None]] = []  # files being flushed to disk
         self._partial = comm.gather_objects(store.hidden(self._final, "partial"))[0]
@@ -175,14 +175,14 @@ class Writer:
         except (OSError, CheckpointError) as error:
             self._failure = self._failure or self._explained(error)
 
-    def _explained(self, error: OSError | CheckpointError) -> _Failure:
+    def _explained(self, error: OSError | CheckpointError) -> _WriteFailure:
         who = f", says rank {self._comm.rank}" if self._comm.rank else ""
         if isinstance(error, CheckpointError):
-            return _Failure(str(error), who)
+            return _WriteFailure(str(error), who)
         why = why_not_written(error, self._final)
         if isinstance(error, FileNotFoundError) and self._comm.rank:
             why += f": {socket.gethostname()} does not see the folder of rank 0, but all nodes must share it"
-        return _Failure(why, (f" ({Path(error.filename).name})" if error.filename else "") + who)
+        return _WriteFailure(why, (f" ({Path(error.filename).name})" if error.filename else "") + who)
 
     def _write_file(self, file_name: str, tensors: Mapping[str, Held]) -> None:
         if "__metadata__" in tensors:
