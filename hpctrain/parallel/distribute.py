@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.collectives.group import Group
+from hpctrain.deprecated import warn
 from hpctrain.errors import InputError, ModelError, SettingsError
 from hpctrain.job.load import check_settings, load_parallel
 from hpctrain.job.settings import Parallel
@@ -30,7 +31,14 @@ from hpctrain.parallel.model_parallel import (
 )
 from hpctrain.parallel.parallel_plan import Plan, schedule_of
 from hpctrain.parallel.precision import Precision
-from hpctrain.parallel.registry import check_new, distribution_of, register, register_cut, unregister
+from hpctrain.parallel.registry import (
+    check_new,
+    distribution_of,
+    is_distributed_whole,
+    register,
+    register_cut,
+    unregister,
+)
 from hpctrain.parallel.trainable import one_or_more
 
 M = TypeVar("M")
@@ -106,6 +114,7 @@ def distribute(
     models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
     optimizer are unchanged.
     """
+    _close_if_trained(model)
     says_itself = placements is None and parallel_settings.get("tensor", 1) != 1
     placed = own_placements(model) if says_itself else as_placements(placements or {})
     given = {
@@ -201,6 +210,15 @@ def _check_arguments(given: Mapping[str, Any]) -> None:
         if "training.accumulate" not in str(error):
             raise
         raise SettingsError(f"accumulate_batches: {error}") from None
+
+
+def _close_if_trained(model: Any) -> None:
+    """A second `distribute` after steps begins a new phase of training, usually with another optimizer. All ranks."""
+    if is_distributed_whole(model):
+        distribution = distribution_of(model, "distribute()")
+        if any(distribution.plan.world.comm.gather_objects(distribution.num_steps)):
+            warn("distribute() of a distributed model", "hpctrain.close(model) before it", stacklevel=3)
+            close(model)
 
 
 @contextmanager

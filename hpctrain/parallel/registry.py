@@ -77,6 +77,11 @@ def distribution_of(model: Any, caller: str) -> Distribution:
     return distribution
 
 
+def is_distributed_whole(model: Any) -> bool:
+    """Whether `distribute` got this very model, and has not cut it into stages."""
+    return any(model is known for known in _MODELS) and model not in _CUT
+
+
 def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
     del _MODELS[model]
