@@ -1,4 +1,4 @@
-"""Transfers of more than 2 GiB. Two ranks need up to 14 GB together, so these tests run one after another."""
+"""Transfers of more than 2 GiB. Two ranks need about 18 GB together, so these tests run one after another."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ DROP_INS = ("torch_distributed", "horovod")
 @pytest.mark.xdist_group("long_transfers")
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH", "local shared memory"])
 def test_more_than_2_gib_arrive(launch: Callable, request: pytest.FixtureRequest, library: str) -> None:
-    names = OWN if library == "MPICH" else (*OWN, *DROP_INS)  # its environment has no torch
-    program = ("tests/parallel/long_transfers.py", *names)
-    if library == "local shared memory":
-        done = launch("python", "-m", "hpctrain.local", "-n", "2", *program, timeout=1800)
-    else:
-        venv = request.getfixturevalue("mpich_venv") if library == "MPICH" else Path(sys.prefix)
-        done = launch("python", *program, ranks=2, venv=venv, timeout=1800)
-    assert done.returncode == 0
-    assert done.stdout.count(f"are right over {library}") == 2 * len(names)
+    # A launch for each, because a process may keep freed memory. The environment of MPICH has no torch.
+    for name in OWN if library == "MPICH" else (*OWN, *DROP_INS):
+        program = ("tests/parallel/long_transfers.py", name)
+        if library == "local shared memory":
+            done = launch("python", "-m", "hpctrain.local", "-n", "2", *program, timeout=900)
+        else:
+            venv = request.getfixturevalue("mpich_venv") if library == "MPICH" else Path(sys.prefix)
+            done = launch("python", *program, ranks=2, venv=venv, timeout=900)
+        assert done.returncode == 0
+        assert done.stdout.count(f"{name} are right over {library}") == 2

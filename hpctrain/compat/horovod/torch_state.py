@@ -59,9 +59,9 @@ def broadcast_object(
 ) -> T:
     """The object of `root_rank`, on every rank. It must be possible to pickle it, which excludes lambdas."""
     name = name or "broadcast_object"
-    words = _pickled(obj, name, process_set) if rank() == root_rank else b""
-    received: T = pickle.loads(_joined(words, name, process_set))
-    return obj if rank() == root_rank else received
+    words = _pickled(obj, name, process_set) if rank() == root_rank else memoryview(b"")
+    joined = _joined(words, name, process_set)
+    return obj if rank() == root_rank else pickle.loads(joined)
 
 
 def allgather_object(obj: T, name: str | None = None, process_set: ProcessSet = global_process_set) -> list[T]:
@@ -71,15 +71,16 @@ def allgather_object(obj: T, name: str | None = None, process_set: ProcessSet = 
     return [pickle.load(stream) for _ in process_set.ranks]
 
 
-def _pickled(obj: Any, name: str, process_set: ProcessSet) -> bytes:
+def _pickled(obj: Any, name: str, process_set: ProcessSet) -> memoryview:
     """Raises ValueError if that is not possible, and then HorovodInternalError on the other ranks."""
     try:
-        return pickle.dumps(obj)
+        pickle.dump(obj, stream := io.BytesIO(), pickle.HIGHEST_PROTOCOL)  # this protocol copies no array
+        return stream.getbuffer()
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         name = process_set.membership.negotiation.names.full("allgather", name)
         raise refuse(process_set, "allgather", name, str(error)) from error
 
 
-def _joined(words: bytes, name: str, process_set: ProcessSet) -> bytes:
-    own = torch.frombuffer(bytearray(words), dtype=torch.uint8) if words else torch.empty(0, dtype=torch.uint8)
-    return allgather(own, name, process_set).numpy().tobytes()
+def _joined(words: memoryview, name: str, process_set: ProcessSet) -> memoryview:
+    own = torch.frombuffer(words, dtype=torch.uint8) if words else torch.empty(0, dtype=torch.uint8)
+    return allgather(own, name, process_set).numpy().data
