@@ -34,6 +34,11 @@ def one_line(text: str) -> str:
     return _IN_LINE.sub(lambda found: escaped(found[0]), text)
 
 
+def heading_and_rows(text: str) -> list[str]:
+    """The lines of a text that ends with an indented table. Other newlines come from names, and begin no line."""
+    return re.split(r"\n(?=  )", text)
+
+
 def escaped(character: str) -> str:
     """The escape of one character that is not printable ASCII: `\\r`, `\\x1b`, `\\u202e`."""
     code = ord(character)

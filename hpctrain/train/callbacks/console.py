@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from hpctrain import formatting
-from hpctrain.printable import one_line, say, shell_line
+from hpctrain.printable import heading_and_rows, one_line, say, shell_line
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, RunInfo, StepRecord
 from hpctrain.version import __version__
@@ -58,7 +58,8 @@ class Console(Callback):
 
     def on_note(self, message: str) -> None:
         """Show the message."""
-        self.say(f"note: {message}", "yellow")
+        for line in heading_and_rows(f"note: {message}"):
+            self.say(line, "yellow")
 
     def on_end(self, summary: Mapping[str, Any]) -> None:
         """Show the result of the run and how its time was spent."""

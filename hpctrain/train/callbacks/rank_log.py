@@ -9,7 +9,7 @@ from datetime import datetime
 from pathlib import Path
 
 from hpctrain.errors import HpctrainError
-from hpctrain.printable import one_line
+from hpctrain.printable import heading_and_rows, one_line
 from hpctrain.run_dir.run_log import NOTE
 from hpctrain.train.callbacks.callback import Callback, StepRecord
 from hpctrain.whole_file import why_not_written
@@ -60,4 +60,7 @@ class RankLog(Callback):
 
     def on_note(self, message: str) -> None:
         """Write the message."""
-        self._log.warning("%s%s", NOTE, message)
+        heading, *rows = heading_and_rows(message)
+        self._log.warning("%s%s", NOTE, heading)
+        for row in rows:
+            self._log.info("%s", row)

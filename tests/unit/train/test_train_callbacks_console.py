@@ -115,6 +115,12 @@ def test_an_evaluation_shows_all_metrics_of_the_loss() -> None:
     assert shown.endswith("20/20  test loss 1.5000  test classifier accuracy 97.1%  test dropped tokens 0.0200")
 
 
+def test_the_table_of_a_note_keeps_its_lines():
+    stream = io.StringIO()
+    ProgressLines(stream, 10).on_note('of "a\nb":\n    strategy  step\n  > central   1 ms')
+    assert stream.getvalue().splitlines() == ['note: of "a\\nb":', "    strategy  step", "  > central   1 ms"]
+
+
 def test_no_control_characters_and_each_line_at_once(capfd: pytest.CaptureFixture[str]) -> None:
     stream = io.StringIO()
     watcher = ProgressLines(stream, 10)
