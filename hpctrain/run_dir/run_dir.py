@@ -32,6 +32,7 @@ from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
+from hpctrain.whole_file import why_not_written
 
 RUNS = Path("runs")
 """The folder of run directories, in the working directory."""
@@ -62,8 +63,8 @@ class RunDir:
         except OSError as error:
             where = path or RUNS / run.name
             raise EnvironmentProblem(
-                f"the run directory {where} cannot be created (in {Path.cwd()}): {error.strerror}; set run.dir=... "
-                "to a writable location"
+                f"the run directory {where} cannot be created (in {Path.cwd()}): {why_not_written(error, where)}; "
+                "set run.dir=... to a writable location"
             ) from error
         return opened
 
