@@ -22,7 +22,7 @@ PASSES = 65_536
 """Forward passes in a step of a pipeline, on all its stages."""
 LAYERS = 10_000
 WIDTH = 10**9
-RUNS = 100_000
+RUNS = 10_000
 """Of a study."""
 VARIANTS = 1000
 """Of a study."""

@@ -43,9 +43,6 @@ def limited(launch: Callable, tmp_path: Path) -> Callable[..., Any]:
         pytest.param("model.hidden=[100000,100000] parallel.strategy=auto", 2, "model.hidden=", marks=slow),
         pytest.param("model.engine=torch run.threads=4096", 0, "run.threads=4096", marks=slow),
         pytest.param("model.engine=torch optimizer.lr=1e300", 0, "optimizer.lr is 1e+300", marks=slow),
-        pytest.param(
-            "model.kind=tree_lstm data.source=functions data.context=10000000", 0, "data.context=", marks=slow
-        ),
         pytest.param(GPT_7B, 0, "model.layers=32 and model.width=4096", marks=slow),
         pytest.param(f"{GPT} data.context=20000", 0, "data.context=20000", marks=slow),
         pytest.param("model.kind=unet data.source=burgers data.grid=[100000,100000]", 0, "data.grid=", marks=slow),

@@ -112,9 +112,9 @@ class ReproducibleGradients(PrivateGradientBuffers):
             self._add_up(parts)
             for number, gradient in parts.items():
                 self._push(number, micro_batch, gradient)
-        for micro_batch in range(self._next, self._mine.stop):
+        for empty in subtrees(slice(self._next, self._mine.stop), self._num_micro_batches):
             for number, buffer in enumerate(self._gradient_buffers):
-                self._push(number, micro_batch, private(buffer, len(buffer)))
+                self._sums[number].push(empty, library_of(buffer).to_host(private(buffer, len(buffer))))
         for earlier in self._notes:  # only those of the model
             np.maximum(notes[: len(earlier)], earlier, out=notes[: len(earlier)])
         self._group.all_reduce(notes, Op.MAX)

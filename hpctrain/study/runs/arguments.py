@@ -13,7 +13,7 @@ from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
-from hpctrain.job.limits import RUNS, check_count
+from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import load_site
 from hpctrain.printable import shell_line
@@ -84,6 +84,8 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
     asked = _asked(given, arguments)
+    if not (given.launcher or given.submit):
+        check_count(max(asked.ranks), RANKS_OF_A_NODE, "ranks on this machine (--ranks without --launcher or --submit)")
     num_runs = len(asked.ranks) * len(asked.modes) * len(asked.variants) * asked.repeats
     check_count(num_runs, RUNS, "runs (--ranks x --mode x --compare x --repeats)")
     return NewStudy(asked, _slurm(given) if given.submit else None, given.dry_run)

@@ -150,7 +150,8 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
             f"run.name={job.run.name}",
             f"run.seed={job.run.seed + repeat}",
         )
-        load_job(asked.job or None, settings)  # report errors now, not in each run
+        if repeat in (0, asked.repeats - 1):  # repeats differ only in their seed
+            load_job(asked.job or None, settings)  # report errors now, not in each run
         parts = (variant_folder, mode.value, f"{ranks}-ranks", str(repeat + 1))
         folder = "-".join(filter(None, parts))
         nodes = Allocation(ranks, asked.ranks_per_node or ranks).num_nodes

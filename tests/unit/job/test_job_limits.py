@@ -80,7 +80,7 @@ def test_the_page_has_the_limits_of_the_code(heading: str, in_code: dict[str, fl
 
 
 def test_the_page_has_the_limits_of_products() -> None:
-    products = limits.RANKS, limits.PASSES, limits.VARIANTS, limits.RUNS
+    products = limits.RANKS, limits.PASSES, limits.VARIANTS, limits.RUNS, limits.RANKS_OF_A_NODE
     assert [limit for limit, _ in table("Products")] == [*map(limits.written, products)]
 
 
@@ -170,6 +170,7 @@ def test_commands_refuse_by_name(command: str, arguments: str, words: str, capsy
         ("study.runs", "--ranks 1,2 --repeats 10000000", "40,000,000 runs (--ranks x --mode x --compare x --repeats)"),
         ("study.runs", "--ranks 1" + " --compare run.seed=1,2,3,4,5,6,7,8,9,10" * 9, "1,000,000,000 variants"),
         ("study.runs", "forecast DIR --largest 10000000", "--largest is 10,000,000"),
+        ("study.runs", "--ranks 1,100000", "100,000 ranks on this machine (--ranks without"),
         ("study.runs", "grade DIR --fit 1,10000000", "--fit is 10,000,000"),
         ("bench", "collectives --max-seconds nan", "--max-seconds"),
         ("bench", f"collectives --sizes {'9' * 400}", "--sizes"),
