@@ -73,7 +73,7 @@ test-unit: $(TEST_READY)  ## no MPI: a process on each core; GPU tests on the st
 
 PARALLEL := -m pytest tests/parallel --ranks 4 --all-worlds $(SLOWEST)
 test-parallel: $(TEST_READY)  ## tests of communication in worlds of 4, 3, 2 and 1 ranks, with MPI and without
-	$(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python $(PARALLEL) $(FEWER_CASES)
+	$(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python $(PARALLEL) --with-mpi $(FEWER_CASES)
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 $(PARALLEL) $(FEWER_CASES)
 
 # Most of them wait much of the time, so three run at once.

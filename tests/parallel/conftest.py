@@ -1,9 +1,10 @@
-"""Parallel tests: every rank of `mpirun -n N python -m pytest tests/parallel --ranks N` runs every test.
+"""Parallel tests: every rank of `mpirun -n N python -m pytest --with-mpi tests/parallel` runs every test.
 
 So does every rank of `python -m hpctrain.local -n N -m pytest tests/parallel --ranks N`, without MPI.
 
-A test takes the fixture `group` and must hold at any world size; `@pytest.mark.min_ranks(n)` leaves it out of smaller
-worlds, and `@pytest.mark.needs_mpi` out of those without MPI.
+A test takes the fixture `group` and must hold at any world size; `@pytest.mark.mpi(min_size=n)` of pytest-mpi leaves it
+out of smaller worlds. Such a test also runs without MPI, and without --with-mpi: only `@pytest.mark.needs_mpi` leaves a
+test out of worlds without MPI.
 
 With --all-worlds one launch also runs the tests of the smaller worlds: first those of N ranks, then those of the first
 N - 1, and so on. A rank that has no tests left sleeps until the others end.
@@ -29,6 +30,7 @@ from zlib import crc32
 
 import pytest
 from hypothesis import Phase, settings
+from pytest_mpi import MPIPlugin
 
 from hpctrain.launch.world import World, join
 
@@ -115,6 +117,14 @@ def pytest_configure(config: pytest.Config) -> None:
             config.stash[JOINED][fewer] = replace(world, group=part, comm=part.comm)
     if rank != 0:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - the terminal reporter keeps it to the end
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Without --with-mpi, or on local ranks, pytest-mpi must neither skip marked tests nor load MPI."""
+    config = session.config
+    if not (config.getoption("--with-mpi") and _everybody(config).comm.native is not None):
+        (plugin,) = (plugin for plugin in config.pluginmanager.get_plugins() if isinstance(plugin, MPIPlugin))
+        config.pluginmanager.unregister(plugin)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -214,7 +224,7 @@ def _judge(config: pytest.Config, report: Report) -> Report:
     if report.skipped:
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longreprtext
         report.outcome = "failed"
-        report.longrepr = f"Nobody would miss a parallel test that is skipped; see min_ranks. {reason}"
+        report.longrepr = f"Nobody would miss a parallel test that is skipped; see the marker mpi. {reason}"
     everybody = _everybody(config)
     if report.failed and everybody.size > 1:
         title = f" rank {everybody.rank} of {everybody.size}: {report.nodeid} failed ({report.when}) "
@@ -271,9 +281,9 @@ def _is_of_another(item: pytest.Item, needs: Needs, here: Place, is_first: bool)
 
 
 def _min_ranks(item: pytest.Item) -> int:
-    marker = item.get_closest_marker("min_ranks")
-    if marker is None:
-        return 1
-    if marker.kwargs or len(marker.args) != 1 or not 1 < marker.args[0] <= LARGEST_WORLD:
-        raise pytest.UsageError(f"{item.nodeid}: min_ranks takes one number from 2 to {LARGEST_WORLD}")
-    return int(marker.args[0])
+    sizes = [1]
+    for marker in item.iter_markers("mpi"):  # all count, as in pytest-mpi
+        sizes.append(marker.kwargs.get("min_size", 1))
+        if marker.args or not 1 <= sizes[-1] <= LARGEST_WORLD:
+            raise pytest.UsageError(f"{item.nodeid}: mpi takes min_size=, at most {LARGEST_WORLD}")
+    return max(sizes)

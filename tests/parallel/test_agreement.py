@@ -127,7 +127,7 @@ def steps_are_alike(group: Group, strategy: dict[str, Any]) -> None:
         assert len(set(group.comm.gather_objects(weights))) == 1
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize(("make", "message"), DIFFERENT, ids=[make.__name__ for make, _ in DIFFERENT])
 def test_ranks_that_differ_are_named_on_all_of_them(group: Group, make: Callable[[bool], Made], message: str) -> None:
     others = f"ranks 0-{group.size - 2}"
@@ -138,7 +138,7 @@ def test_ranks_that_differ_are_named_on_all_of_them(group: Group, make: Callable
     assert len(set(group.comm.gather_objects(str(caught.value)))) == 1
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_after_a_refusal_all_is_as_it_was_and_ranks_go_on(group: Group, strategy: dict[str, Any]) -> None:
     model, optimizer = other_classes(group.rank == 0)
     before = {name: (tensor, tensor.clone(), tensor.data_ptr()) for name, tensor in model.state_dict().items()}
@@ -153,7 +153,7 @@ def test_after_a_refusal_all_is_as_it_was_and_ranks_go_on(group: Group, strategy
     steps_are_alike(group, strategy)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_ask_for_different_settings(group: Group) -> None:
     model, optimizer = other_classes(False)
     with pytest.raises(hpctrain.ModelError, match="strategy is "):
@@ -244,7 +244,7 @@ def test_what_a_strategy_cannot_have_is_refused_before_weights_are_moved(group: 
     assert model[0].weight.data_ptr() == address
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_layers_of_hpctrain_nn(group: Group) -> None:
     is_last, others = group.rank == group.size - 1, f"ranks 0-{group.size - 2}"
     model = Sequential([Linear(np, 3, 5 if is_last else 4, dtype="float64")])
@@ -281,7 +281,7 @@ def test_settings_of_no_meaning_are_refused_before_weights_are_moved(group: Grou
 TOGETHER = [name for name in STRATEGIES if name not in ("asynchronous servers", "gossip")]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("together", TOGETHER)
 @pytest.mark.parametrize("read_gradients", [True, False])
 def test_a_rate_that_ranks_set_differently_is_noticed(group: Group, together: str, read_gradients: bool) -> None:

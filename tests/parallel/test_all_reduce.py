@@ -118,7 +118,7 @@ def test_more_calls_than_channels_are_not_mixed_up(group: Group, monkeypatch: py
     part.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_new_channel_does_not_get_the_messages_of_an_old_one(group: Group) -> None:
     """Such as those that an exception has left, or those of a model that lives while many others come and go."""
     part = group.split(0)
@@ -153,7 +153,7 @@ def test_async_gives_the_same_and_may_overlap_others(group: Group, compare: bool
     np.testing.assert_array_equal(half, 0.5)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_who_has_started_an_async_one_goes_on_before_others_start(group: Group) -> None:
     """The last rank starts its own only after it has heard from the first, which has started long before."""
     array, word, last = np.ones(200_000), np.zeros(1), group.size - 1

@@ -180,7 +180,7 @@ def make_trainer(world: World, repository: Path, folder: Path, settings: list[st
 
 
 @pytest.mark.many_cases
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("number", range(16))
 def test_any_job_goes_on_from_any_other(
     world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
@@ -225,7 +225,7 @@ def test_any_job_goes_on_from_any_other(
     world.group.barrier()
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("compression", ["powersgd", "random_k"])
 def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
     world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compression: str
@@ -259,7 +259,7 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
 
 
 @pytest.mark.many_cases
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("engine", JOBS)
 @pytest.mark.parametrize("mesh", ["parallel.pipeline=2", "parallel.tensor=2", "training.accumulate=3"])
 def test_nodes_that_compress_linearly_train_like_ranks_that_do(

@@ -44,7 +44,7 @@ STRATEGIES: Mapping[str, dict[str, object]] = {
 """With plain SGD each of them makes the steps of one process."""
 WITH_REPLICAS = ("local_sgd", "diloco", "gossip")
 CASES = [
-    pytest.param(name, library, marks=pytest.mark.min_ranks(4 if "dedicated" in name else 2))
+    pytest.param(name, library, marks=pytest.mark.mpi(min_size=4 if "dedicated" in name else 2))
     for name in STRATEGIES
     for library in ("torch", "numpy")
     if (name, library) != ("parameters", "numpy")  # refused

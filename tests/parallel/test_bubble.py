@@ -43,7 +43,7 @@ def test_clocks_of_other_nodes_are_set_by_that_of_the_first(nodes: Group) -> Non
     assert offsets[0] == 0
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("schedule", ["1f1b", "zb_v"])
 def test_a_step_is_put_together_from_all_stages(nodes: Group, schedule: str) -> None:
     settings = load_parallel({"pipeline": nodes.size, "micro_batches": 4, "schedule": schedule})
@@ -67,7 +67,7 @@ def test_a_step_is_put_together_from_all_stages(nodes: Group, schedule: str) -> 
     assert bubble.planned.makespan == pytest.approx(made.makespan)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_replicas_without_micro_batches_have_no_step_to_show(group: Group) -> None:
     """Their waits count in the mean over ranks."""
     settings = load_parallel({"pipeline": 2})

@@ -89,7 +89,7 @@ MISTAKES: dict[str, tuple[Callable[[Group], Any], str, Callable[[Group], Any], s
 }
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mistake", MISTAKES)
 @pytest.mark.parametrize("odd", ["first", "last"])
 def test_a_mistake_is_told_on_all_ranks(checked: Group, mistake: str, odd: str) -> None:
@@ -104,7 +104,7 @@ def test_a_mistake_is_told_on_all_ranks(checked: Group, mistake: str, odd: str) 
         (wrong if checked.rank == odd_rank else right)(checked)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_arrays_at_different_places_of_shared_memory_are_told(checked: Group) -> None:
     shared, result = checked.shared_array(20), checked.shared_array(20, per="node")
     start = 0 if checked.rank == 0 else 10
@@ -120,7 +120,7 @@ def test_arrays_at_different_places_of_shared_memory_are_told(checked: Group) ->
     np.testing.assert_array_equal(private, np.full(10, checked.size))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_the_same_call_from_another_line_is_told(checked: Group) -> None:
     def here() -> None:
         checked.all_reduce(array())
@@ -145,7 +145,7 @@ def test_what_is_right_goes_on_and_gives_the_same(checked: Group) -> None:
     np.testing.assert_array_equal(checked.broadcast(np.full(3, rank), size - 1), np.full(3, size - 1))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_groups_that_are_split_off_are_checked_too(checked: Group) -> None:
     part = checked.split(0)
     assert part.calls.checked

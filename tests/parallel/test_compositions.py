@@ -30,14 +30,14 @@ def cross_section(num_ranks: int) -> Iterator[Cell]:
         yield every[4 * number % len(every)]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_every_mesh_trains_as_one_process(world: World, text: Path, serial: Trained) -> None:
     for cell in cross_section(world.group.size):
         assert compare(world, text, serial, cell) < ROUNDING, cell
 
 
 @pytest.mark.slow
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("state", STATES)
 def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trained, state: str) -> None:
     """`python benchmarks/compositions.py` shows them, also those of more ranks."""
@@ -46,7 +46,7 @@ def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trai
             assert compare(world, text, serial, cell) < ROUNDING, cell
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("engine", ["torch", "numpy"])
 def test_muon_gets_whole_matrices(world: World, text: Path, engine: str) -> None:
@@ -64,7 +64,7 @@ def test_muon_gets_whole_matrices(world: World, text: Path, engine: str) -> None
         assert train(world, text, [*job, *settings]).difference(serial) < 100 * ROUNDING, settings
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("settings", "tolerance"),
     [

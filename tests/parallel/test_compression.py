@@ -117,7 +117,7 @@ def nodes(group: Group) -> Iterator[Group]:
     placed.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("read_gradients", [True, False])
 @pytest.mark.parametrize("name", LOSSY)
 def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool) -> None:
@@ -137,7 +137,7 @@ def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool
     assert np.linalg.norm(found - weights(expected)) <= most * np.linalg.norm(weights(expected) - before)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("name", LOSSY)
 def test_a_node_sends_as_much_as_a_single_rank(nodes: Group, name: str) -> None:
     trained(nodes, 1)  # nodes send some bytes once, when the group first needs shared memory
@@ -155,7 +155,7 @@ def owed(nodes: Group, model: torch.nn.Module) -> np.ndarray:
     return np.concatenate(np.split(mean, np.cumsum(sizes[:-1]))[::-1])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("name", ["top_k", "sign", "powersgd", "powersgd bf16"])
 def test_what_nodes_have_not_sent_is_in_their_errors(nodes: Group, name: str) -> None:
     """Of one step of SGD, whose change of the weights is the mean times the learning rate."""
@@ -165,7 +165,7 @@ def test_what_nodes_have_not_sent_is_in_their_errors(nodes: Group, name: str) ->
     np.testing.assert_allclose(unsent, weights(model) - weights(exact), atol=1e-6)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("read_gradients", [True, False])
 def test_powersgd_in_16_bits_is_nearly_that_in_32(nodes: Group, read_gradients: bool) -> None:
     """Rounding turns the basis, and power iteration may turn it further: after five steps the weights differ by 0.4 to
@@ -213,7 +213,7 @@ def test_where_no_step_is_made_what_was_owed_still_is(group: Group, strategy: st
     assert is_owed_after_a_dropped_step(trained(group, 1, strategy=strategy, **asked("top_k")))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_where_nodes_make_no_step_what_they_owed_still_is(nodes: Group) -> None:
     is_owed = is_owed_after_a_dropped_step(trained(nodes, 1, **asked("top_k")))
     assert is_owed == nodes.nodes.is_leader

@@ -27,7 +27,7 @@ def cut_by(group: Group, *settings: str, before: dict[str, Any] | None = None) -
     return cut_model(job, data, open_blocks(job, data), group, axes, before or {})
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_ranks_have_the_same_cut(group: Group) -> None:
     cut = cut_by(group, "parallel.data=1", "parallel.pipeline=0")
     assert cut
@@ -38,7 +38,7 @@ def test_all_ranks_have_the_same_cut(group: Group) -> None:
     assert len(cut.timings.costs) == 11
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_run_that_goes_on_keeps_its_cut(group: Group) -> None:
     """Where it still fits; a cut that the job names is taken in any case."""
     stages = ("parallel.data=1", "parallel.pipeline=0")
@@ -55,7 +55,7 @@ def test_a_run_that_goes_on_keeps_its_cut(group: Group) -> None:
     assert named.state() == {"chunk_ends": [*range(1, group.size), 11]}
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_links_are_timed_where_there_are_some(group: Group) -> None:
     nodes = time_nodes(group)
     assert group.comm.gather_objects(nodes) == [nodes] * group.size
@@ -68,7 +68,7 @@ def test_links_are_timed_where_there_are_some(group: Group) -> None:
         assert link.seconds(1e9) > link.alpha > 0
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("axis", "num_blocks"), [("data", 1), ("tensor", 11)])
 def test_a_model_that_is_not_cut_can_be_timed_too(group: Group, axis: str, num_blocks: int) -> None:
     job = load_job(None, [*MLP, f"parallel.{axis}={group.size}"])

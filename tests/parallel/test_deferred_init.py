@@ -62,7 +62,7 @@ def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch_init_recorder, "_SMALL_BYTES", 100)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("stages", [True, False])
 def test_they_train_as_one_process(group: Group, stages: bool) -> None:
     serial = make()
@@ -92,7 +92,7 @@ def make_layers() -> torch.nn.Module:
     return torch.nn.Sequential(*layers).double()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_share_out_layers_have_parts_of_the_same_weights(group: Group) -> None:
     begun = make_layers().state_dict()
     model: Any = hpctrain.deferred_init(make_layers)
@@ -109,7 +109,7 @@ def test_ranks_that_share_out_layers_have_parts_of_the_same_weights(group: Group
         torch.testing.assert_close(model.state_dict(), begun, rtol=0, atol=0)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_of_layers_that_ranks_share_out_one_is_whole_at_a_time(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     """In stages too, of which a rank may not be able to hold one."""
     whole: list[int] = []
@@ -133,14 +133,14 @@ def test_of_layers_that_ranks_share_out_one_is_whole_at_a_time(group: Group, mon
             assert torch.equal(its, begun[name[2:]]), name
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_drew_other_weights_are_refused(group: Group) -> None:
     model = hpctrain.deferred_init(make, group.rank)
     with pytest.raises(ModelError, match=r"made of the random numbers .* Call torch.manual_seed\(0\) on all ranks"):
         hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, pipeline=group.size)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_weights_that_one_rank_has_loaded_too_early_are_refused_by_all(group: Group) -> None:
     model: Any = hpctrain.deferred_init(make)
     if not group.rank:
@@ -149,7 +149,7 @@ def test_weights_that_one_rank_has_loaded_too_early_are_refused_by_all(group: Gr
         hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, pipeline=group.size)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_after_a_refusal_the_model_has_no_weights_that_are_not_its_own(group: Group) -> None:
     model: Any = hpctrain.deferred_init(make)
     optimizer = torch.optim.SGD(model.parameters())

@@ -293,7 +293,7 @@ def test_what_cannot_be_distributed_is_refused(group: Group) -> None:
         hpctrain.distribute(model, optimizer, group=group, data=group.size + 1)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("kind", [torch.nn.Embedding, torch.nn.EmbeddingBag])
 @pytest.mark.parametrize("option", [{"max_norm": 1.0}, {"scale_grad_by_freq": True}])
 def test_embeddings_that_need_the_tokens_of_the_whole_batch_are_refused(
@@ -396,7 +396,7 @@ def test_the_optimizers_state_is_whole_on_every_rank_and_can_be_loaded(
     check_equal(nodes, model, [parameter.detach() for parameter in serial.parameters()])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_model_that_is_refused_leaves_no_group_open(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     """MPI has a limited number of communicators."""
     split, made = Group.split, list[Group]()
@@ -454,7 +454,7 @@ def test_a_loop_may_start_again_without_state(nodes: Group, settings: dict[str, 
     torch.testing.assert_close(train(group=nodes, **settings), train(), rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

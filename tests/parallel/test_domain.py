@@ -117,7 +117,7 @@ def test_gradients_add_up_to_those_of_whole_images(group: Group, library: str, n
         np.testing.assert_allclose(total, expected[key], rtol=1e-12, atol=1e-12, err_msg=key)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 def test_ranks_share_out_the_channels_of_each_slab(group: Group, library: str) -> None:
     num_slabs = 1 if group.size % 2 else group.size // 2
@@ -158,7 +158,7 @@ def train(group: Group, library: str, settings: Parallel) -> tuple[list[float], 
     return losses, weights, plan.parts
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize(
     ("library", "settings"),
@@ -184,7 +184,7 @@ def test_images_in_slabs_train_as_whole_ones(group: Group, library: str, setting
             np.testing.assert_allclose(array, expected, rtol=1e-10, atol=1e-12, err_msg=name)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_stages_hand_on_rows(world: World, tmp_path: Path) -> None:
     job = ("model.kind=unet", "model.channels=[3,2]", "model.norm=image", "data.source=burgers", "data.grid=[16,16]")
     expected = train_job(replace(world, group=world.group.alone()), tmp_path / "alone", *job)
@@ -192,7 +192,7 @@ def test_stages_hand_on_rows(world: World, tmp_path: Path) -> None:
     assert train_job(world, tmp_path / "stages", *job, *settings) == pytest.approx(expected, rel=1e-12)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 def test_ranks_also_share_out_the_layers_behind(group: Group, library: str) -> None:
     test_images_in_slabs_train_as_whole_ones(group, library, {"tensor": 2})

@@ -212,7 +212,7 @@ def train(model: Any, optimizer: Any, height: int, name: str) -> tuple[list[floa
     return losses, gradients
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.filterwarnings("ignore:Using padding='same' with even kernel lengths")
 @pytest.mark.parametrize("name", MODELS)
 def test_gradients_are_those_of_one_process(group: Group, name: str) -> None:
@@ -229,7 +229,7 @@ def test_gradients_are_those_of_one_process(group: Group, name: str) -> None:
         np.testing.assert_allclose(model.state_dict()[key], expected, rtol=1e-10, atol=1e-12, err_msg=key)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("settings", [{}, {"gradient_sync": "replicated"}, {"shard": "parameters"}], ids=str)
 def test_replicas_of_ranks_that_share_out_images(group: Group, settings: dict[str, Any]) -> None:
     """Of 3 samples one replica has 2 and one has 1, of which some ranks have no outputs; then one has none."""
@@ -276,7 +276,7 @@ class Called(nn.Module):
         return self.function(x)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("inner", "message"),
     [
@@ -306,7 +306,7 @@ def test_what_cannot_be_shared_out_is_refused_by_name(group: Group, inner: Any, 
     assert all(torch.equal(its, before[name]) for name, its in model.state_dict().items())
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_no_rank_waits_for_one_whose_rows_a_layer_cannot_take(group: Group) -> None:
     """Of 37 rows the first rank has one more than the last."""
 
@@ -326,7 +326,7 @@ def test_no_rank_waits_for_one_whose_rows_a_layer_cannot_take(group: Group) -> N
         )
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ways_of_use_that_would_go_wrong(group: Group) -> None:
     model, optimizer = make("residual")
     shared = partial(hpctrain.distribute, model, optimizer, group=group, domain=group.size)
@@ -347,7 +347,7 @@ def test_ways_of_use_that_would_go_wrong(group: Group) -> None:
     assert model(images()).requires_grad
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("axis", ["pipeline", "tensor"])
 def test_no_other_axis_divides_the_same_model(group: Group, axis: str) -> None:
     options: dict[str, Any] = {"domain": 2, axis: group.size // 2, "example_inputs": (images(2),)}
@@ -370,7 +370,7 @@ class Spread(nn.Module):
         return x.mean((2, 3)), x.detach().std((1, 2, 3)) * (not self.keeps)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("keeps", "message"), [(False, "differs from that of one process"), (True, 'buffer "spread"')])
 def test_numbers_without_a_gradient_are_compared_too(group: Group, keeps: bool, message: str) -> None:
     model = Spread(keeps).double()
@@ -380,7 +380,7 @@ def test_numbers_without_a_gradient_are_compared_too(group: Group, keeps: bool, 
         )
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_images_are_shared_out_in_autocast(group: Group) -> None:
     """Gradients differ by the rounding of bfloat16, whose numbers have 8 bits."""
 
@@ -399,7 +399,7 @@ def test_images_are_shared_out_in_autocast(group: Group) -> None:
     assert float((found - expected).norm() / expected.norm()) < 0.02
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_rows_of_images_that_raised_are_not_those_of_the_next(group: Group) -> None:
     """Neighbours have them before torch refuses their channels."""
 
@@ -423,7 +423,7 @@ def test_rows_of_images_that_raised_are_not_those_of_the_next(group: Group) -> N
         np.testing.assert_allclose(train(group, domain=group.size, example_inputs=(images(2),)), expected, rtol=1e-12)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_a_refusal_closes_the_groups_of_the_axes(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     """MPI has a limited number of communicators."""
     split, made = Group.split, list[Group]()

@@ -15,7 +15,7 @@ ROUNDING = 1e-10  # float64, through the quotients of AdamW
 SMALL = ("model.layers=2", "model.width=24", "model.heads=12")
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize(
     ("engine", "model"),
@@ -43,7 +43,7 @@ def test_sequences_in_parts_train_as_whole_ones(world: World, text: Path, engine
         assert train(world, text, [*job, *settings]).difference(serial) < ROUNDING, settings
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 def test_ranks_evaluate_sequences_together(world: World, text: Path) -> None:
     job = (

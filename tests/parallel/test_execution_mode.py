@@ -146,7 +146,7 @@ def test_a_rank_that_is_not_ready_sleeps_until_it_is_or_some_rank_votes(group: G
     assert heard[2] > 0
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_message_of_after_a_meeting_is_left_for_later(group: Group) -> None:
     """Who is the first to have met may have sent it before others have received all from before."""
     if group.rank > 1:

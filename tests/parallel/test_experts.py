@@ -28,7 +28,7 @@ SMALL = (
 MODEL = ("model.kind=transformer", "model.engine=numpy", "data.source=text", "data.context=6")
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("engine", ["torch", "numpy", "cupy"])
 def test_experts_on_other_ranks_train_as_those_of_one_process(world: World, text: Path, engine: str) -> None:
@@ -45,7 +45,7 @@ def test_experts_on_other_ranks_train_as_those_of_one_process(world: World, text
         assert found.difference(serial) < ROUNDING, (degree, settings)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 def test_muon_changes_no_expert_by_the_others(world: World, text: Path) -> None:
     """Biases of several experts are no matrix."""
@@ -54,7 +54,7 @@ def test_muon_changes_no_expert_by_the_others(world: World, text: Path) -> None:
     assert train(world, text, [*job, f"parallel.experts={world.group.size}"]).difference(serial) < 100 * ROUNDING
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 def test_ranks_evaluate_together(world: World, text: Path) -> None:
     """Also those that have no sample of the last batch."""
@@ -65,7 +65,7 @@ def test_ranks_evaluate_together(world: World, text: Path) -> None:
     assert found["test_dropped_tokens"] > 0
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.filterwarnings("ignore:.* encountered in:RuntimeWarning")
 def test_ranks_look_for_a_bad_sample_together(world: World, text: Path) -> None:
@@ -75,7 +75,7 @@ def test_ranks_look_for_a_bad_sample_together(world: World, text: Path) -> None:
         run(world, text.parent / "bad", *job, f"parallel.experts={world.group.size}")
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 def test_a_loop_of_ones_own_has_no_experts_that_are_known(world: World) -> None:
     model = torch.nn.Linear(3, 2)

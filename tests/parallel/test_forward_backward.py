@@ -70,7 +70,7 @@ def test_it_trains_as_one_process_on_every_mesh(group: Group, schedule: str) -> 
                 np.testing.assert_allclose(parameter.detach(), weights[name].detach(), rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_dropout_is_the_same_on_every_mesh_of_stages(group: Group) -> None:
     losses = []
     for stages in (2, group.size):
@@ -84,7 +84,7 @@ class Reversed(torch.nn.Module):
         return x.flip(1)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
 def test_texts_of_each_step_may_have_another_length(group: Group, schedule: str) -> None:
     stages = group.size
@@ -113,7 +113,7 @@ def loss_of_tokens(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor
     return summed(outputs.flatten(0, 1).double(), targets.flatten())
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
 def test_after_fewer_samples_than_micro_batches_a_step_may_be_left_out(group: Group, schedule: str) -> None:
     """Or have a penalty: a pass that comes after them is not the missing one."""
@@ -139,14 +139,14 @@ def test_after_fewer_samples_than_micro_batches_a_step_may_be_left_out(group: Gr
     np.testing.assert_allclose(found, expected, rtol=1e-11)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_stage_is_no_model_by_itself(group: Group) -> None:
     model, _ = hpctrain.distribute(*make(), group=group, pipeline=group.size, micro_batches=4)
     with pytest.raises(hpctrain.ModelError, match="call hpctrain"):
         model(torch.zeros(2, 6))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("shard", ["none", "gradients"])
 def test_a_model_in_stages_gets_all_samples_of_a_step_at_once(group: Group, shard: str) -> None:
     """Replicas would add to averages of which each has a part."""
@@ -163,14 +163,14 @@ def test_a_model_in_stages_gets_all_samples_of_a_step_at_once(group: Group, shar
     optimizer.step()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_stage_with_nothing_to_train_is_refused_by_all_ranks(group: Group) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(6, 4), *(torch.nn.Tanh() for _ in range(group.size)))
     with pytest.raises(hpctrain.ModelError, match="has nothing to train, because it only contains the blocks"):
         hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, pipeline=group.size)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("shard", ["none", "gradients"])
 def test_gradients_of_a_stage_cannot_be_clipped_by_hand(group: Group, shard: str) -> None:
     """Their norm would be that of the stage alone."""
@@ -197,7 +197,7 @@ def on(group: Group, *, stages: bool, **options: Any) -> tuple[torch.nn.Module, 
     return hpctrain.distribute(model.eval(), optimizer, group=group, **options)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("shard", ["gradients", "parameters"])
 def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) -> None:
     """Each on a node of its own. What they have come to goes on without stages."""
@@ -229,7 +229,7 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
         np.testing.assert_allclose(values, weights[name].detach(), rtol=1e-10, atol=1e-13)
 
 
-@pytest.mark.parametrize("stages", [pytest.param(True, marks=pytest.mark.min_ranks(2)), False])
+@pytest.mark.parametrize("stages", [pytest.param(True, marks=pytest.mark.mpi(min_size=2)), False])
 def test_a_mean_is_refused_by_all_ranks_before_a_step(group: Group, stages: bool) -> None:
     model, optimizer = on(group, stages=stages)
     before = [its.detach().clone() for its in model.parameters()]
@@ -246,7 +246,7 @@ def test_a_mean_is_refused_by_all_ranks_before_a_step(group: Group, stages: bool
     assert all(map(torch.equal, model.parameters(), other[0].parameters()))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_each_way_to_make_a_loss_function_is_looked_at_once(group: Group) -> None:
     model, optimizer = on(group, stages=True)
     calls = []
@@ -277,7 +277,7 @@ def test_ranks_that_have_run_out_of_batches_must_call_it_too(group: Group) -> No
         train_once(model, optimizer, summed)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_penalty_on_weights_comes_after(group: Group) -> None:
     """A stage has made its mean by then, to which each replica adds the same."""
 
@@ -377,7 +377,7 @@ class Tied(torch.nn.Module):
         return torch.nn.Sequential(*self.pipeline_blocks())(x)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("constant", [(False, False), (True, False), (False, True)])
 @pytest.mark.parametrize("schedule", ["1f1b", "zb_v"])
 def test_weights_that_stages_share_train_as_in_one_process(
@@ -409,7 +409,7 @@ def test_weights_that_stages_share_train_as_in_one_process(
                 np.testing.assert_allclose(state[kind], array, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_replicas_with_weights_of_their_own_cannot_share_any_between_stages(group: Group) -> None:
     model = Tied((False, False))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -424,7 +424,7 @@ class ComputedAgain(torch.nn.BatchNorm1d):
         return checkpoint(super().forward, x, use_reentrant=False)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("settings", [{}, {"shard": "parameters", "read_gradients": False}], ids=str)
 def test_running_statistics_are_those_of_ranks_with_samples(group: Group, settings: dict[str, Any]) -> None:
     """The others make a pass of zeros, or none. All begin with the statistics of rank 0, and with loaded ones later."""
@@ -450,7 +450,7 @@ def test_running_statistics_are_those_of_ranks_with_samples(group: Group, settin
     torch.testing.assert_close(after_two_steps(Group(NodesOfOne(group.comm)), **settings), expected)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nodes", ["one node", "several nodes"])
 def test_after_an_exception_in_a_step_stages_are_created_again(group: Group, nodes: str) -> None:
     """Each stage has sent activations that the next one has not received."""
@@ -487,7 +487,7 @@ def test_after_an_exception_in_a_step_stages_are_created_again(group: Group, nod
         ranks.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nodes", ["one node", "several nodes"])
 @pytest.mark.parametrize("where", ["first backward", "last backward", "loss", "evaluation"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])

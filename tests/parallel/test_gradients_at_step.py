@@ -202,7 +202,7 @@ def test_gradients_of_16_bits_are_added_up_in_32_over_the_passes_of_a_step(nodes
     assert model.weight.item() == -1.125
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("precision", ["full", "bf16_mixed"])
 def test_gradients_are_averaged_between_nodes_while_backward_goes_on(group: Group, precision: str) -> None:
     """The pass waits in the first layer for the mean gradient of the last one."""
@@ -305,7 +305,7 @@ def test_a_backward_pass_that_raised_leaves_nothing(nodes: Group, settings: dict
     torch.testing.assert_close(found, train([0, 1, 2]), rtol=1e-12, atol=1e-13)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_backward_pass_that_raised_on_one_rank_alone_is_told_to_all(nodes: Group) -> None:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -459,7 +459,7 @@ def test_gradients_that_are_used_up_must_be_cleared(nodes: Group, settings: dict
         optimizer.step()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("settings", READ.values(), ids=READ)
 def test_a_rank_without_a_batch_must_clear_its_gradients_too(nodes: Group, settings: dict[str, Any]) -> None:
     """Else the old mean would be a part of the new one."""
@@ -496,7 +496,7 @@ def test_so_must_those_of_a_numpy_model(nodes: Group, settings: dict[str, Any]) 
             again()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_without_a_batch_must_clear_those_of_a_numpy_model_too(nodes: Group) -> None:
     model = build_nn(Model(kind="mlp", hidden=[7]), np, input_shape=(4,), num_outputs=3, seed=0, dtype="float64")
     optimizer = build_optimizer(OptimizerSettings(name="sgd"), model.named_parameters())
@@ -724,7 +724,7 @@ def test_a_model_that_is_all_in_reentrant_checkpoints_has_the_mean_gradient(grou
         torch.testing.assert_close(its.grad, expected.grad, rtol=1e-12, atol=1e-13)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_make_different_numbers_of_passes_for_a_step_are_told(group: Group) -> None:
     """The second pass of rank 0 would be averaged with the next step of the others."""
     model = make_model()

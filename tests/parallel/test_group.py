@@ -60,7 +60,7 @@ def test_all_gather_joins_arrays_of_different_lengths(group: Group, calls: Any) 
     assert names.tolist() == [f"rank {rank}" for rank in range(group.size)]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_gather_refuses_arrays_that_do_not_join(group: Group, calls: Any) -> None:
     with pytest.raises(
         CommunicationError, match=r"the length of their first axis, but they are float64 \(any, 1\), float64 \(any, 2\)"
@@ -81,13 +81,13 @@ def test_all_to_all_hands_each_rank_its_own(group: Group, calls: Any) -> None:
             calls.all_to_all([np.zeros(1)] * group.size, lengths)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_to_all_refuses_arrays_of_different_types(group: Group, calls: Any) -> None:
     with pytest.raises(CommunicationError, match=r"the same type, but they are float32, int8"):
         calls.all_to_all([np.zeros(1, np.int8 if group.rank else np.float32)] * group.size)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("length", [1, 100_000])
 def test_all_ranks_are_told_of_lengths_that_nobody_sends(group: Group, calls: Any, length: int) -> None:
     outgoing, lengths = [np.ones(length)] * group.size, [length] * group.size
@@ -114,7 +114,7 @@ def test_broadcast_from_every_root(group: Group, calls: Any, length: int) -> Non
         calls.broadcast(np.zeros(1), root=group.size)
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_a_long_broadcast_passes_once_between_two_nodes(group: Group) -> None:
     placed = Group(SeveralNodes(group.comm))
     for root in range(group.size):
@@ -159,7 +159,7 @@ def test_what_was_started_is_waited_for_in_any_order(group: Group) -> None:
         np.testing.assert_array_equal(found, expected)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_what_was_started_goes_on_while_nobody_waits(group: Group) -> None:
     """A message is so long that no library holds it; its sender does nothing until it has arrived."""
     has_arrived = group.node_comm.shared_memory(1, "a test")
@@ -175,7 +175,7 @@ def test_what_was_started_goes_on_while_nobody_waits(group: Group) -> None:
     group.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_message_that_nobody_waits_for_is_what_it_was(group: Group) -> None:
     """Of so many bytes that MPI reads them when they are received, and not before."""
     for number in range(20) if group.rank == 0 else ():
@@ -188,7 +188,7 @@ def test_a_message_that_nobody_waits_for_is_what_it_was(group: Group) -> None:
     group.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "lengths", [(3, 5), (9, 5), (5, 600), (600, 5), (200_000, 5), (200_000, 100_000), (5, 200_000)]
 )
@@ -207,7 +207,7 @@ def test_a_message_of_another_length_is_refused(group: Group, calls: Any, length
     group.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_messages_with_one_tag_arrive_in_the_order_of_their_receives(group: Group) -> None:
     lengths = [5, 100_000, 1024, 1025, 7, 200_000, 3]  # 8 KiB are sent together with their label
     if group.rank == 0:
@@ -221,7 +221,7 @@ def test_messages_with_one_tag_arrive_in_the_order_of_their_receives(group: Grou
     group.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("size", [6, 60_000])
 def test_a_message_of_another_type_or_shape_is_refused(group: Group, calls: Any, size: int) -> None:
     """Of the same length, which is all that MPI compares."""
@@ -253,7 +253,7 @@ STARTS: dict[str, Callable[[Group], Any]] = {
 }
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("odd", STARTS)
 def test_all_ranks_name_the_collectives_that_they_have_started(group: Group, odd: str) -> None:
     """One rank starts another one than the others: with more than two ranks, some exchange nothing with it."""
@@ -305,7 +305,7 @@ DIFFERENT_CALLS: dict[str, tuple[Callable[[Group], Any], Callable[[Group], Any]]
 }
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("name", DIFFERENT_CALLS)
 @pytest.mark.parametrize("odd", ["rank", "rank of a node", "node"])
 def test_all_ranks_are_told_of_different_calls(group: Group, name: str, odd: str) -> None:
@@ -321,7 +321,7 @@ def test_all_ranks_are_told_of_different_calls(group: Group, name: str, odd: str
     part.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "call",
     [
@@ -352,7 +352,7 @@ def test_all_nodes_are_told_if_one_cannot_share_memory(
     part.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("lengths", [(10, 100_000), (10, 600_000), (131_072, 150_000)])
 @pytest.mark.parametrize("name", ["all_reduce", "broadcast", "reduce_scatter"])
 @pytest.mark.parametrize("form", [lambda part: part, Asynchronous], ids=["waiting", "asynchronous"])
@@ -422,7 +422,7 @@ def test_shared_arrays_are_seen_by_the_node(group: Group) -> None:
     part.close()
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_an_array_that_only_some_ranks_of_the_node_share_gets_the_whole_sum(group: Group) -> None:
     pair = group.split(group.rank // 2)
     of_pair = pair.shared_array(5, np.float64, per="node")

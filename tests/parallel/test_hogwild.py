@@ -173,7 +173,7 @@ def test_under_locks_the_weights_are_the_sum_of_all_changes(nodes: Group) -> Non
         assert torch.equal(flat(model), torch.full_like(flat(model), expected))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_what_rounding_takes_from_copies_is_not_taken_from_the_weights(nodes: Group) -> None:
     """Those of 16 bits: all changes together make 1 + 2^-8, which bfloat16 rounds to 1."""
     model = torch.nn.Linear(8, 8, bias=False).bfloat16()

@@ -183,7 +183,7 @@ def test_gradients_flow_through() -> None:
     assert torch.equal(gradient(hvd.reducescatter), torch.arange(1.0, size + 1)[:, None] * ones)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_what_does_not_belong_together_is_refused_on_every_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpctrain.compat.horovod.negotiation._STUCK_SECONDS", 0.1)
     thread = threading.Thread(target=hvd.barrier)
@@ -259,7 +259,7 @@ def test_join() -> None:
         assert hvd.join() == size - 1
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_on_several_nodes(group: Group) -> None:
     """By messages: the same numbers as through shared memory."""
     hvd.shutdown()
@@ -273,7 +273,7 @@ def test_ranks_on_several_nodes(group: Group) -> None:
     hvd.init(comm=group)
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_process_sets() -> None:
     rank, size = hvd.rank(), hvd.size()
     last = hvd.add_process_set([size - 1, 0])
@@ -297,7 +297,7 @@ def test_process_sets() -> None:
     assert [hvd.remove_process_set(each) for each in (last, hvd.global_process_set)] == [False, False]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_that_has_left(group: Group) -> None:
     if group.rank == 0:
         with pytest.raises(hvd.HorovodInternalError, match=r"alone: rank 1.* has called shutdown\(\), or ended"):
@@ -306,7 +306,7 @@ def test_a_rank_that_has_left(group: Group) -> None:
     hvd.init(comm=group)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_process_sets_of_init(group: Group) -> None:
     hvd.shutdown()
     first = hvd.ProcessSet([0])
@@ -325,7 +325,7 @@ def test_process_sets_of_init(group: Group) -> None:
 
 
 @pytest.mark.needs_mpi
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_communicators_of_mpi4py(group: Group) -> None:
     """As the world, and as process sets, which differ from rank to rank."""
     from mpi4py import MPI
@@ -541,7 +541,7 @@ def test_the_optimizers_state_of_one_rank() -> None:
             assert all(torch.equal(value, state["state"][number][name]) for name, value in values.items())
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{"momentum": 0.9}, {}], ids=["momentum", "learning rate"])
 def test_optimizers_that_one_rank_has_loaded(options: dict[str, float]) -> None:
     """From a checkpoint. The others would change the same weights differently; then they go on."""
@@ -572,7 +572,7 @@ def test_optimizers_that_one_rank_has_loaded(options: dict[str, float]) -> None:
     assert all(torch.equal(weight, model[0].weight) for weight in hvd.allgather(model[0].weight[None]))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("is_broadcast", [False, True])
 def test_rank_0_warns_of_weights_that_nobody_has_copied(is_broadcast: bool) -> None:
     """Horovod says nothing, and each rank keeps its own."""

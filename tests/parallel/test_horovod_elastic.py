@@ -122,7 +122,7 @@ def run_until(num_steps: float, folder: Path) -> tuple[Any, Batches]:
     return state, committed
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_script_goes_on_with_another_number_of_ranks(group: Group, folder: Path) -> None:
     """With one rank less, then with all again: its steps are those of one process that has the batches of all."""
     hvd.shutdown()

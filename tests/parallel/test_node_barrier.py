@@ -49,7 +49,7 @@ def test_all_have_come_before_the_work_and_see_it_afterwards(group: Group, toget
         barrier.wait()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("together", [meet, lead])
 def test_who_comes_for_something_else_is_told_and_so_is_everybody(group: Group, together: Meet) -> None:
     barrier = NodeBarrier(group.node_comm, 0)
@@ -61,7 +61,7 @@ def test_who_comes_for_something_else_is_told_and_so_is_everybody(group: Group, 
     assert done == ([1] * group.local_size if group.local_rank == 0 else [])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_who_meets_while_others_are_led_is_told_and_so_is_everybody(group: Group) -> None:
     barrier = NodeBarrier(group.node_comm, 0)
     for odd in range(group.local_size):
@@ -71,7 +71,7 @@ def test_who_meets_while_others_are_led_is_told_and_so_is_everybody(group: Group
         barrier.wait(3)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_nobody_waits_for_work_that_has_failed(group: Group) -> None:
     def fail() -> None:
         raise ZeroDivisionError
@@ -82,7 +82,7 @@ def test_nobody_waits_for_work_that_has_failed(group: Group) -> None:
     lead(barrier, group.local_rank, 2, lambda: None)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_spins", [0, 20])
 @pytest.mark.parametrize("op", list(Op))
 def test_a_sum_within_the_barrier_has_the_bits_of_one_in_rank_order(group: Group, op: Op, num_spins: int) -> None:
@@ -102,7 +102,7 @@ def test_a_sum_within_the_barrier_has_the_bits_of_one_in_rank_order(group: Group
             lead(barrier, group.local_rank, 9, lambda: None)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_spins", [0, 20])
 def test_a_sum_that_meets_another_call_raises_on_all_and_changes_nothing(group: Group, num_spins: int) -> None:
     barrier = NodeBarrier(group.node_comm, num_spins, slot_bytes=SLOT_BYTES)

@@ -129,7 +129,7 @@ def test_the_bits_are_those_of_the_naive_sum(group: Group) -> None:
         group.barrier()
 
 
-@pytest.mark.min_ranks(3)
+@pytest.mark.mpi(min_size=3)
 def test_domains_are_added_up_before_they_cross(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nodes_module, "numa_domain", lambda cores: group.rank % 2)
     part = group.split(0)
@@ -212,7 +212,7 @@ def test_half_precision_grows_in_single_in_the_window_too(shaped: Group) -> None
     shaped.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_differ_are_told_and_do_not_sum(group: Group) -> None:
     def refused(part: Group, array: np.ndarray, op: str = "sum", algorithm: str = "auto") -> None:
         with pytest.raises(CommunicationError, match="different"):

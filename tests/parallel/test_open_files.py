@@ -43,7 +43,7 @@ def open_in_training(group: Group, num_buckets: int, strategy: dict[str, Any]) -
     return found
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_nodes", [1, 2])
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=STRATEGIES)
 def test_buckets_hold_no_files(group: Group, strategy: dict[str, Any], num_nodes: int) -> None:
@@ -62,7 +62,7 @@ def test_shared_arrays_hold_no_files(group: Group, per: str) -> None:
     assert not np.any(arrays)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_buckets_between_nodes_share_the_memory_of_their_marks(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpctrain.parallel.gradient_sync.node_shared._MARKS", 2)
     nodes = Group(SeveralNodes(group.comm))

@@ -60,7 +60,7 @@ def test_as_many_targets_as_inputs(group: Group, num_targets: int) -> None:
         hpctrain.forward_backward(model, partial(mse_loss, reduction="sum"), torch.ones(8, 6).double(), targets)
 
 
-@pytest.mark.parametrize("stages", [pytest.param(True, marks=pytest.mark.min_ranks(2)), False])
+@pytest.mark.parametrize("stages", [pytest.param(True, marks=pytest.mark.mpi(min_size=2)), False])
 def test_several_losses(group: Group, stages: bool) -> None:
     """Each has its targets."""
 

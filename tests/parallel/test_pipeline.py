@@ -80,7 +80,7 @@ def train(
         return losses, {name: on_host(getattr(its, "value", its)).copy() for name, its in named.items()}
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "interleaved_1f1b", "zero_bubble", "zb_v"])
@@ -105,7 +105,7 @@ def test_a_pipeline_trains_as_one_process(
         plan.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 def test_in_single_precision_weights_differ_by_rounding_alone(group: Group, library: str) -> None:
     serial = make_engine(library, Placement.loop(1), 0, MLP, "float32")
@@ -118,7 +118,7 @@ def test_in_single_precision_weights_differ_by_rounding_alone(group: Group, libr
         assert np.linalg.norm(array - expected[name]) < 1e-6 * np.linalg.norm(expected[name]), name
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize(
     "settings",
@@ -146,7 +146,7 @@ def test_replicas_of_stages_may_lie_on_nodes_differently(
     plan.close()
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 @pytest.mark.parametrize("shard", SHARDS)
 def test_replicas_that_share_out_state_agree_once_a_step(group: Group, library: str, shard: str) -> None:
@@ -164,7 +164,7 @@ def test_replicas_that_share_out_state_agree_once_a_step(group: Group, library: 
     assert sent[0] == sent[1] > 0
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_stages_must_begin_with_the_same_weights_where_they_share_some(group: Group) -> None:
     parallel = load_parallel({"pipeline": group.size})
     engine = make_engine("numpy", Placement.loop(group.size), group.rank, TIED)

@@ -33,7 +33,7 @@ class MultiQuery(torch.nn.Module):
         return self.projection(scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_missing_sum_does_not_pass_for_rounding(group: Group, dtype: torch.dtype) -> None:
     torch.manual_seed(0)
@@ -63,7 +63,7 @@ class Gated(torch.nn.Module):
         return self.contraction(self.gate(x).sigmoid() * self.expansion(x))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_layer_that_meets_split_ones_is_named(group: Group) -> None:
     model = Gated()
     placements = {"expansion": column(), "contraction": row()}
@@ -85,7 +85,7 @@ class Averaging(torch.nn.Module):
         return self.contraction(x * self.scale if self.uses else x - x.mean(-1, keepdim=True))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("uses", [True, False])
 def test_what_meets_split_activations_is_named_only_if_it_is_used(group: Group, uses: bool) -> None:
     model = Averaging(uses=uses)

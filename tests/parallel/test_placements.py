@@ -119,7 +119,7 @@ def tensors(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[st
     return {**{name: its.clone() for name, its in model.state_dict().items()}, **moments}
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("multi_query", [False, True])
 @pytest.mark.parametrize("settings", [{}, {"gradient_sync": "replicated"}, {"shard": "optimizer"}], ids=str)
@@ -179,7 +179,7 @@ class Recomputed(Block):
         return x
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_dropout_drops_the_same_when_it_is_computed_again(group: Group) -> None:
     """Though an evaluation, or another pass, has come in between."""
 
@@ -208,7 +208,7 @@ def test_dropout_drops_the_same_when_it_is_computed_again(group: Group) -> None:
             torch.testing.assert_close(its, expected[name], rtol=1e-10, atol=1e-12, msg=name)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("stops_at", ["optimizer", "gradients", "parameters"])
 def test_one_call_trains_on_data_and_tensor_axes(group: Group, stops_at: str) -> None:
     """With clipped gradients, and the state shared out over replicas too."""
@@ -256,7 +256,7 @@ class Tied(torch.nn.Module):
         return self.head(x + self.contraction(self.norm(self.expansion(x)).relu()))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("in_one_call", [False, True])
 def test_no_rank_has_the_logits_of_all_classes(group: Group, in_one_call: bool) -> None:
     summed_over_tokens = partial(hpctrain.cross_entropy, label_smoothing=0.1, reduction="sum")
@@ -292,7 +292,7 @@ def test_no_rank_has_the_logits_of_all_classes(group: Group, in_one_call: bool) 
         torch.testing.assert_close(its, weights[name], rtol=1e-10, atol=1e-12, msg=name)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_copy_has_the_same_parts_and_ranks(group: Group) -> None:
     """As torch.optim.swa_utils.AveragedModel makes one."""
     torch.manual_seed(0)
@@ -323,7 +323,7 @@ class Layers(torch.nn.Module):
         return self.head(x)
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_the_last_stage_has_the_logits_of_some_classes(group: Group) -> None:
     def loss(group: Group, **settings: Any) -> float:
         torch.manual_seed(0)
@@ -338,7 +338,7 @@ def test_the_last_stage_has_the_logits_of_some_classes(group: Group) -> None:
         assert loss(group, pipeline=2, tensor=2, **options) == pytest.approx(loss(Group(Solo())), rel=1e-12)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_tokens_and_channels_are_shared_out(group: Group) -> None:
     """Tokens make the columns and the last numbers of images, in whose rows the first convolution sees channels.
 
@@ -370,7 +370,7 @@ def test_tokens_and_channels_are_shared_out(group: Group) -> None:
         torch.testing.assert_close(its, expected[name], rtol=1e-11, atol=1e-13, msg=name)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_with_16_bits_updates_are_those_of_32(group: Group) -> None:
     """But for what bfloat16 rounds in one process too. Afterwards the weights have 32 bits again."""
 
@@ -396,7 +396,7 @@ def test_with_16_bits_updates_are_those_of_32(group: Group) -> None:
         assert (its - expected[name]).norm() <= 2 * lost + 0.02 * expected[name].norm(), name
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
 def test_stages_share_out_their_layers(group: Group, schedule: str) -> None:
     """They drop the same activations as stages of whole layers, and end with the same weights."""
@@ -436,7 +436,7 @@ def without(name: str) -> dict[str, Any]:
     return {pattern: its for pattern, its in PLACEMENTS.items() if pattern != name}
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("placements", "multi_query", "message"),
     [
@@ -463,7 +463,7 @@ def test_placements_that_do_not_meet_are_refused(
     torch.testing.assert_close(tensors(model, optimizer), before, rtol=0, atol=0)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_of_one_replica_must_compute_the_same_samples(group: Group) -> None:
     model, optimizer = make()
     placements = {"head": column(gather=True)}
@@ -483,7 +483,7 @@ def test_ranks_of_one_replica_must_compute_the_same_samples(group: Group) -> Non
     hpctrain.close(model)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
 def test_layers_of_numpy_train_as_in_one_process(group: Group, library: str) -> None:
     """On CuPy, or its stand-in, too."""

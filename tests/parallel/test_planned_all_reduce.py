@@ -190,7 +190,7 @@ def test_what_was_known_of_shared_memory_goes_with_it(new: Group) -> None:
         new.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_are_told_of_different_parts_of_shared_memory(new: Group) -> None:
     shared = new.shared_array((2, 6), np.float64)
     for row in (0, 1):
@@ -201,7 +201,7 @@ def test_all_are_told_of_different_parts_of_shared_memory(new: Group) -> None:
     new.all_reduce(shared[0])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_calls_are_checked_from_when_that_is_asked_for(new: Group) -> None:
     for _ in range(2):
         new.all_reduce(ranks(new))

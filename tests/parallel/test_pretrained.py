@@ -119,7 +119,7 @@ PLACEMENTS = {
 }
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("schedule", ["1f1b", "zb_v"])
 def test_they_train_in_stages_and_in_parts(group: Group, schedule: str) -> None:
@@ -159,7 +159,7 @@ def test_they_train_in_stages_and_in_parts(group: Group, schedule: str) -> None:
         assert [type(its) for its in model.modules()] == kinds
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 def test_a_plan_of_the_model_itself_may_divide_weights_that_stages_share(group: Group) -> None:
     """As that of small models of transformers, whose head has the weights of the embedding."""
     serial = hpctrain.distribute(*make(), group=group.alone())
@@ -177,7 +177,7 @@ def chain_names(group: Group, model: torch.nn.Module) -> list[str]:
     return [name for names in group.comm.gather_objects([*model.state_dict()]) for name in names]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("options", "examples", "text"),
     [
@@ -194,7 +194,7 @@ def test_what_stages_would_compute_otherwise_is_refused_by_all(
         hpctrain.distribute(*make(**options), group=group, pipeline=group.size, example_inputs=examples)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_stages_need_the_same_inputs(group: Group) -> None:
     inputs, targets = samples(0)
     model, _ = hpctrain.distribute(*make(), group=group, pipeline=group.size, example_inputs=inputs)

@@ -162,7 +162,7 @@ def test_ranks_without_samples_take_part(nodes: Group, shard: str) -> None:
     check_equal(distribution, model, serial("adam", 3)[0])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_that_makes_no_pass_is_refused_where_others_need_its_weights(apart: Group) -> None:
     """They would wait for it in their pass; here no rank makes one."""
     _, optimizer, _ = distributed(apart, "adam", "parameters")
@@ -213,7 +213,7 @@ def test_parameters_without_gradient_and_frozen_ones_stay_as_they_are(
     assert any("branches.2.weight" in text and "on any rank" in text for text in told) == (nodes.rank == 0)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_state_is_kept_by_its_owner_alone(apart: Group) -> None:
     model, optimizer, _ = distributed(apart, "adam", "optimizer", bucket_bytes=1000)
     train(apart, model, optimizer, range(2))
@@ -288,7 +288,7 @@ def test_gradients_that_are_sharded_cannot_be_read(nodes: Group) -> None:
         hpctrain.distribute(model, OPTIMIZERS["sgd"](model.parameters()), group=nodes, shard="gradients")
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_weights_that_are_not_here_cannot_be_read(apart: Group) -> None:
     """What needs no numbers may be asked of them, and inside `consensus` they are there."""
     model = make_model()
@@ -327,7 +327,7 @@ def test_weights_that_are_not_here_cannot_be_read(apart: Group) -> None:
     torch.testing.assert_close(state, serial("sgd", 3)[0].state_dict(), rtol=1e-11, atol=1e-12)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_use_different_modules_are_told(apart: Group) -> None:
     """Each would get a mixture of the weights of both."""
     model = torch.nn.ModuleList(torch.nn.Linear(5, 5) for _ in range(2))

@@ -29,7 +29,7 @@ def test_each_sum_is_that_of_its_own_arrays(group: Group, like: Any) -> None:
         np.testing.assert_array_equal(total, expected)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_that_sum_different_arrays_are_told(group: Group) -> None:
     finish = SplitPhaseSum(group).start(np.ones(3 + (group.rank == 0)))
     with pytest.raises(CommunicationError, match="different collectives"):

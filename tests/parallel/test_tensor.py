@@ -153,7 +153,7 @@ def assert_trains_as_serial(group: Group, library: str, model: str, settings: di
         distribution.plan.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize("model", MODELS)
@@ -164,13 +164,13 @@ def test_layers_in_parts_train_as_whole_ones(group: Group, library: str, model: 
     assert_trains_as_serial(group, library, model, settings)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 def test_one_rank_may_add_up_for_all(group: Group, library: str) -> None:
     assert_trains_as_serial(group, library, "tied", {"tensor_communication": "central"})
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize("settings", [{}, {"shard": "gradients", "sequence_parallel": True}], ids=str)
 def test_two_ranks_share_keys_and_values(group: Group, library: str, settings: dict[str, Any]) -> None:
@@ -178,7 +178,7 @@ def test_two_ranks_share_keys_and_values(group: Group, library: str, settings: d
     assert_trains_as_serial(group, library, "grouped", settings)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 @pytest.mark.parametrize("model", ["transformer", "tied"])
 def test_ranks_share_out_the_positions_between_layers(group: Group, library: str, model: str) -> None:
@@ -186,21 +186,21 @@ def test_ranks_share_out_the_positions_between_layers(group: Group, library: str
     assert_trains_as_serial(group, library, model, {"sequence_parallel": True})
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 def test_stages_hand_on_the_positions_of_each_rank(group: Group, library: str) -> None:
     settings = {"pipeline": 2, "schedule": "zero_bubble", "sequence_parallel": True}
     assert_trains_as_serial(group, library, "tied", settings)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("model", ["odd", "transformer"])
 def test_on_a_gpu_they_do_too(group: Group, model: str) -> None:
     """CuPy is the stand-in."""
     assert_trains_as_serial(group, "cupy", model, {"gradient_sync": "replicated"})
 
 
-@pytest.mark.min_ranks(4)
+@pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize("model", ["mlp", "multi_query", "tied"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
@@ -209,7 +209,7 @@ def test_ranks_share_out_the_layers_of_a_stage(group: Group, library: str, model
     assert_trains_as_serial(group, library, model, {"pipeline": 2, "schedule": schedule})
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize(
     "ways", [({"tensor": 0}, {}), ({}, {"tensor": 0}), ({"tensor": 0}, {"tensor": 0, "shard": "optimizer"})], ids=str
@@ -241,14 +241,14 @@ def test_a_checkpoint_goes_on_with_any_parts(
         np.testing.assert_allclose(checkpoint.read(f"model/{name}"), array, rtol=1e-10, atol=1e-12, err_msg=name)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_loop_of_your_own_says_which_layers(group: Group) -> None:
     model = make_model()
     with pytest.raises(SettingsError, match="needs placements of the layers"):
         distribute(model, torch.optim.SGD(model.parameters()), group=group, tensor=group.size)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_must_update_the_same_of_what_all_hold(group: Group) -> None:
     """Of parts of layers each may update another number."""
     buckets = [Bucket(None, None, names=["whole"]), Bucket(None, None, names=["part"])]

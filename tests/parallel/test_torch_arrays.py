@@ -56,7 +56,7 @@ def test_the_other_collectives(group: Group) -> None:
     assert out.tolist() == [group.size] * 2
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_broadcast_to_other_numbers_of_16_bits_is_refused(group: Group) -> None:
     array = torch.ones(8, dtype=torch.bfloat16 if group.rank else torch.float16)
     for broadcast in (group.broadcast, lambda tensor: group.broadcast_async(tensor).wait()):
@@ -64,7 +64,7 @@ def test_a_broadcast_to_other_numbers_of_16_bits_is_refused(group: Group) -> Non
             broadcast(array)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_an_array_of_the_node_is_not_added_to_itself(group: Group) -> None:
     """Whichever group made it; where no two ranks share it, each has numbers of its own."""
     part = group.split(0)

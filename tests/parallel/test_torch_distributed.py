@@ -147,7 +147,7 @@ def _same(ours: torch.Tensor, expected: torch.Tensor) -> bool:
     return torch.equal(ours.contiguous().view(torch.uint8), expected.contiguous().view(torch.uint8))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_the_profiler_shows_operations_until_they_are_complete() -> None:
     rank, word = dist.get_rank(), torch.ones(1)
     with torch.profiler.profile() as profile:
@@ -212,7 +212,7 @@ def test_messages() -> None:
     assert torch.equal(received[0], of_rank(behind, 2))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_message_from_whoever_is_first() -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
     if rank == 0:
@@ -268,7 +268,7 @@ def process_group_by_messages(group: Group) -> HpctrainProcessGroup:
     return HpctrainProcessGroup(apart, background(), timedelta(seconds=60), "hpctrain")
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("by_messages", [False, True])
 def test_callbacks_that_ranks_run_at_different_times(group: Group, by_messages: bool) -> None:
     """What they start is told from what the main thread starts, though only the numbers differ."""
@@ -430,7 +430,7 @@ def test_functional_collectives_and_meshes() -> None:
     assert torch.equal(functional.broadcast(own, 0, inner) + 0, of_rank(0, 2 * size, 3))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_differences_are_told_to_all_ranks() -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
     with pytest.raises(
@@ -470,7 +470,7 @@ def test_what_cannot_be_is_refused() -> None:
     dist.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_that_does_not_come() -> None:
     short = dist.new_group(timeout=timedelta(seconds=0.2))
     if dist.get_rank() == 0:
@@ -479,7 +479,7 @@ def test_a_rank_that_does_not_come() -> None:
     dist.barrier()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_that_has_left() -> None:
     part = dist.new_group()
     if dist.get_rank() == 0:
@@ -500,7 +500,7 @@ def test_a_group_that_was_destroyed() -> None:
             part.send([torch.ones(1)], 0)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_message_from_a_rank_that_has_left() -> None:
     """What it has sent before still comes."""
     part = dist.new_group()
@@ -516,7 +516,7 @@ def test_a_message_from_a_rank_that_has_left() -> None:
     dist.destroy_process_group(part)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_message_from_a_rank_of_another_node_that_has_left(group: Group) -> None:
     by_messages = process_group_by_messages(group)
     if group.rank == 1:
@@ -531,7 +531,7 @@ def test_a_message_from_a_rank_of_another_node_that_has_left(group: Group) -> No
     by_messages.shutdown()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_rank_that_has_left_without_what_a_callback_starts() -> None:
     """Ranks have come with different collectives, and none has started what the others have."""
     part = dist.new_group()
@@ -545,7 +545,7 @@ def test_a_rank_that_has_left_without_what_a_callback_starts() -> None:
     dist.destroy_process_group(part)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool], ids=str)
 def test_ranks_on_several_nodes(group: Group, dtype: torch.dtype) -> None:
     """By messages: the same numbers as through shared memory."""
@@ -573,7 +573,7 @@ def test_ranks_on_several_nodes(group: Group, dtype: torch.dtype) -> None:
     by_messages.shutdown()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_ranks_of_several_nodes_share_a_store(group: Group) -> None:
     apart = Group(SeveralNodes(group.comm))
     store, rank, size = meet_at_store(apart)

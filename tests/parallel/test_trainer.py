@@ -68,7 +68,7 @@ def run(world: World, repository: Path, run_dir: Path, *settings: str) -> tuple[
     return trainer, records
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_the_rate_grows_with_the_ranks_that_bring_a_batch(world: World, repository: Path, tmp_path: Path) -> None:
     """A server that only serves brings none."""
     settings = ["training.batch_per_rank=8", "schedule.scale_lr=linear", "schedule.warmup_steps=0"]
@@ -97,7 +97,7 @@ def test_a_loss_may_have_other_metrics(
     assert [name for name in trainer.final if name.startswith("test_")] == ["test_loss", "test_accuracy", "test_class"]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("partition", ["auto", "hash"])
 def test_all_stages_read_the_same_samples(world: World, repository: Path, tmp_path: Path, partition: str) -> None:
     """Of a table, which ranks share out: each holds some rows, and all stages of a replica the same."""
@@ -113,7 +113,7 @@ def test_all_stages_read_the_same_samples(world: World, repository: Path, tmp_pa
     assert staged.evaluations[0].loss == pytest.approx(serial.evaluations[0].loss, rel=1e-10)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_all_ranks_choose_the_same_strategy(
     world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,7 +155,7 @@ def test_all_ranks_choose_the_same_strategy(
     assert not any("keeps the earlier" in note for note in go_on("parallel.strategy=auto").plan.notes)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("engine", ["numpy", "torch"])
 def test_fewer_samples_than_ranks_are_a_step(world: World, repository: Path, tmp_path: Path, engine: str) -> None:
     """Others wait in their backward passes for the rank that has nothing to compute."""
@@ -165,7 +165,7 @@ def test_fewer_samples_than_ranks_are_a_step(world: World, repository: Path, tmp
     assert [record.samples for record in records.steps] == [1]
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_shares_by_speed_change_no_loss_and_no_weight(
     world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,7 +224,7 @@ def test_weights_that_cannot_come_back_end_the_run(world: World, repository: Pat
         run(world, repository, tmp_path, *settings)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     ("axis", "setting"), [("tensor", "parallel.shard=optimizer"), ("pipeline", "training.precision=bf16_mixed")]
 )
@@ -288,7 +288,7 @@ def in_parts(input_shape: tuple[int, ...], num_outputs: int) -> Any:
     return model
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, repository: Path, tmp_path: Path) -> None:
     """Losses, evaluations and weights are those of one process; dropout, and smoothed labels, included."""
     job = ["model.engine=torch", "model.factory=test_trainer:in_parts", "training.dtype=float64"]
@@ -359,7 +359,7 @@ def test_a_batch_that_is_not_a_number_leaves_no_trace(
     assert all(np.isfinite(array).all() for array in step(batches[2]).values())
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "settings",
     [["parallel.strategy=hogwild"], ["parallel.strategy=parameter_server", "parallel.consistency=asynchronous"]],

@@ -191,7 +191,7 @@ def test_strategies_that_cannot_have_it_are_named(group: Group, strategy: dict[s
         pass
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_stages_take_no_samples_instead(group: Group) -> None:
     model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(group.size)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -33,7 +33,7 @@ APART = {
     "dedicated": Parallel(strategy="parameter_server", dedicated_servers=True),
 }
 EACH_APART = [
-    pytest.param(name, marks=[pytest.mark.min_ranks(2)] if APART[name].dedicated_servers else []) for name in APART
+    pytest.param(name, marks=[pytest.mark.mpi(min_size=2)] if APART[name].dedicated_servers else []) for name in APART
 ]
 SHARED = {"node_shared": Parallel(), "shard": Parallel(shard="optimizer")}  # on one node
 
@@ -122,7 +122,7 @@ def test_ranks_that_agree_go_on(nodes: Group, name: str) -> None:
 
 @pytest.mark.parametrize("name", APART)
 @pytest.mark.parametrize("place", ["first", "last"])
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_weights_that_differ_are_named(nodes: Group, name: str, place: str) -> None:
     training = Training(nodes, APART[name], micro_batches=4 if name == "reproducible" else 0)
     training.steps(3)
@@ -137,7 +137,7 @@ def test_weights_that_differ_are_named(nodes: Group, name: str, place: str) -> N
         training.compare()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_optimizer_state_that_differs_is_named(group: Group) -> None:
     training = Training(group, APART["replicated"])
     training.steps(1)
@@ -149,7 +149,7 @@ def test_optimizer_state_that_differs_is_named(group: Group) -> None:
         training.compare()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_weights_that_were_gathered_are_compared(group: Group) -> None:
     placed = Group(SeveralNodes(group.comm, 2))
     training = Training(placed, SHARED["shard"])
@@ -161,7 +161,7 @@ def test_weights_that_were_gathered_are_compared(group: Group) -> None:
     placed.close()
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("part", ["weights", "exp_avg"])
 def test_nodes_that_differ_are_named_by_who_owns_the_slice(group: Group, part: str) -> None:
     placed = Group(SeveralNodes(group.comm, 2))
@@ -178,7 +178,7 @@ def test_nodes_that_differ_are_named_by_who_owns_the_slice(group: Group, part: s
 
 
 @pytest.mark.parametrize("name", ["replicated", "node_shared", "central", "local_sgd", "servers", "dedicated"])
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_resync_gives_everybody_what_most_hold(nodes: Group, name: str) -> None:
     training = Training(nodes, {**APART, **SHARED}[name], action="resync")
     training.steps(3)
@@ -212,7 +212,7 @@ def of_another_dtype(training: Training) -> None:
     state["something"] = torch.zeros(3)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("change", [without_state, of_another_dtype])
 def test_what_some_ranks_lack_cannot_be_put_right(group: Group, change: Callable[[Training], None]) -> None:
     training = Training(group, APART["replicated"], action="resync")
@@ -232,7 +232,7 @@ def test_ranks_that_are_never_alike_are_not_compared(group: Group, settings: dic
         Training(group, Parallel(**settings))
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_while_training_in_somebodys_own_loop(group: Group) -> None:
     """`distribute` takes `verify_every`; here with layers of our own."""
     model = Sequential([Linear(np, 3, 4, dtype="float64"), Linear(np, 4, 2, dtype="float64")])

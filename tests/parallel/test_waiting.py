@@ -38,7 +38,7 @@ WAITS: dict[str, Callable[[Group], object]] = {
 }
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nodes", ["one node", "several nodes"])
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
 def test_who_waits_falls_asleep(

@@ -123,7 +123,7 @@ def test_a_model_of_numpy_layers_may_be_changed_too(nodes: Group) -> None:
         np.testing.assert_allclose(found.value, expected.value, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("who", ["rank 0", "every rank"])
 def test_a_change_that_ranks_make_differently_is_refused_everywhere(group: Group, who: str) -> None:
     def change(model: torch.nn.Module) -> None:
@@ -135,7 +135,7 @@ def test_a_change_that_ranks_make_differently_is_refused_everywhere(group: Group
         train(make_model(), change, group)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("settings", [{}, {"gradient_sync": "replicated"}, {"shard": "optimizer"}], ids=str)
 @pytest.mark.parametrize("who", ["rank 0", "every rank"])
 def test_so_is_one_that_ranks_without_shared_memory_make(group: Group, who: str, settings: dict[str, object]) -> None:

@@ -57,7 +57,7 @@ def test_ranks_get_their_parts_of_what_is_made_of_whole_matrices(group: Group, k
         np.testing.assert_allclose(array, expected[name], rtol=1e-12, err_msg=name)
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_parts_of_layers_are_brought_together_first(group: Group, is_shared: bool) -> None:
     """Also such as all ranks hold."""

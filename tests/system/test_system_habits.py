@@ -45,6 +45,15 @@ def test_one_launch_has_all_smaller_worlds(run_parallel: Callable) -> None:
     assert "2 passed" in done.stdout
 
 
+@pytest.mark.parametrize("options", [["--with-mpi"], []])
+def test_the_marker_of_pytest_mpi_selects_worlds(run_parallel, options):
+    marked = "@pytest.mark.mpi(min_size={0})\ndef test_{0}(group):\n    assert group.size >= {0}\n"
+    done = run_parallel("import pytest\n" + marked.format(2) + marked.format(3), "--all-worlds", "--color=no", *options)
+    assert done.returncode == 0
+    assert "1 passed, 3 deselected" in done.stdout
+    assert ("MPI Information" in done.stdout) == bool(options)
+
+
 def test_a_failure_in_a_smaller_world_ends_all_ranks(run_parallel: Callable) -> None:
     done = run_parallel("def test_it(group):\n    assert group.size != 1, 'it is alone'", "--all-worlds")
     assert done.returncode != 0
@@ -66,8 +75,8 @@ def test_a_launch_of_other_sizes_works_too(launch: Callable, ranks: int) -> None
     [
         ("import pytest\ndef test_it(group):\n    pytest.skip('not today')", "not today"),
         ("import pytest\npytest.importorskip('nothing_of_this_name')", "nothing_of_this_name"),
-        ("import pytest\n@pytest.mark.min_ranks(min_size=2)\ndef test_it(group): ...", "min_ranks takes one number"),
-        ("import pytest\n@pytest.mark.min_ranks(3)\ndef test_it(group): ...", "1 deselected"),
+        ("import pytest\n@pytest.mark.mpi(2)\ndef test_it(group): ...", "mpi takes min_size"),
+        ("import pytest\n@pytest.mark.mpi(min_size=3)\ndef test_it(group): ...", "1 deselected"),
         ("", "no tests ran"),
     ],
 )
