@@ -122,11 +122,12 @@ KEPT: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "detached": lambda p: p.grad.detach(),
     "its data, flat": lambda p: p.grad.data.view(-1),
 }
+SAFELY_KEPT = KEPT if torch.__version__ >= "2.12" else {"itself": KEPT["itself"]}  # the others get a warning: see below
 
 
 @pytest.mark.many_cases
 @pytest.mark.parametrize("settings", READ.values(), ids=READ)
-@pytest.mark.parametrize("keep", KEPT.values(), ids=KEPT)
+@pytest.mark.parametrize("keep", SAFELY_KEPT.values(), ids=SAFELY_KEPT)
 def test_gradients_that_a_loop_keeps_stay_as_they_were(
     nodes: Group, settings: dict[str, Any], keep: Callable[[torch.Tensor], torch.Tensor]
 ) -> None:

@@ -92,7 +92,9 @@ class GradientsInBuffers:
 
     def _num_uses(self, parameter: torch.Tensor) -> int:
         """Number of references to its view, and to tensors with the same memory, such as `p.grad.detach()`."""
-        return getrefcount(self._views[parameter]) + self._num_tensors(parameter)
+        # In older versions of torch, Python's count misses a view that is the `grad` of another parameter.
+        in_torch: int = self._views[parameter]._use_count()  # type: ignore[attr-defined]
+        return getrefcount(self._views[parameter]) + in_torch + self._num_tensors(parameter)
 
     def _num_tensors(self, parameter: torch.Tensor) -> int:
         """Number of tensors with the memory of its view."""

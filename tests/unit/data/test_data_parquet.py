@@ -176,7 +176,10 @@ def test_kinds_of_targets(tmp_path: Path, open_one: Open, everything: Open, kind
         "decimal": pa.array([Decimal(7), Decimal(8), Decimal(7)], pa.decimal128(4, 0)),
         "float": pa.array([0.0, 1.0, 0.0], pa.float32()),
     }[kind]
-    pq.write_table(pa.table({"a": [1.0, 2, 3], "y": target}), tmp_path / "t.parquet")
+    try:
+        pq.write_table(pa.table({"a": [1.0, 2, 3], "y": target}), tmp_path / "t.parquet")
+    except pa.ArrowNotImplementedError:
+        pytest.skip(f"pyarrow {pa.__version__} cannot write {kind}")
     opened = open_one(source="parquet", path=str(tmp_path / "t.parquet"), test_fraction=0.0)
     assert everything([opened])[2].ravel().tolist() == [0, 1, 0]
     if kind == "uint64":
