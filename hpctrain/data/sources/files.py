@@ -13,7 +13,7 @@ import zipfile
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -62,7 +62,9 @@ def existing_here(path: str, expected: str) -> Path:
     Raises DataError with the most similar name beside it if there is none.
     """
     place = Path(path).expanduser()
-    if place.exists():
+    # From Python 3.14, `exists` also says no for a path that must not be read.
+    with suppress(FileNotFoundError, NotADirectoryError, ValueError):
+        place.stat()
         return place
     beside = [entry.name for entry in place.parent.iterdir()] if place.parent.is_dir() else []
     near = difflib.get_close_matches(place.name, beside, n=1)
@@ -132,6 +134,7 @@ def visible_files(folder: Place) -> list[Place]:
     """All files in a folder and its subfolders, sorted; names that begin with a dot or an underscore are hidden.
 
     Links to folders are followed, except those that lead back into this folder, whose files are already included.
+    Raises DataError for a folder that cannot be listed.
     """
     if isinstance(folder, RemotePath):
         return [file for file in folder.files() if not any(part[0] in "._" for part in file.relative_to(folder).parts)]
@@ -146,7 +149,11 @@ def visible_files(folder: Place) -> list[Place]:
         entered.add(real)
         return not is_here
 
-    for place, folders, names in os.walk(folder, followlinks=True):
+    def refuse(error: OSError) -> None:
+        if Path(error.filename).name != "lost+found":  # of the file system, and only for root
+            raise DataError(f"the folder {error.filename} cannot be read: {error.strerror}") from None
+
+    for place, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
         folders[:] = [name for name in sorted(folders) if name[0] not in "._" and is_new(Path(place, name))]
         paths = (Path(place, name) for name in names if name[0] not in "._")
         found += [path for path in paths if path.is_file() or path.is_symlink()]  # reading reports broken links

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -54,6 +56,25 @@ def test_a_source_needs_a_path_and_a_known_kind(open_one: Open) -> None:
 def test_what_the_system_refuses_is_told(open_one: Open) -> None:
     with pytest.raises(DataError, match=r"x cannot be read: .*File name too long"):
         open_one(source="csv", path="x" * 300)
+
+
+@pytest.mark.parametrize("name", ["2025", "lost+found"])
+def test_a_subfolder_that_cannot_be_listed_is_not_left_out(open_one, tmp_path, monkeypatch, name):
+    (tmp_path / name).mkdir()
+    (tmp_path / "a.csv").write_text("x,y\n1,0.5\n2,1.5\n")
+    scandir = os.scandir
+
+    def refusing(path):  # the tests may run as root, who may read everything
+        if path == str(tmp_path / name):
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", refusing)
+    if name == "lost+found":
+        assert len(open_one(source="csv", path=str(tmp_path), test_fraction=0.0).train) == 2
+    else:
+        with pytest.raises(DataError, match="2025 cannot be read: Permission denied"):
+            open_one(source="csv", path=str(tmp_path))
 
 
 @pytest.mark.parametrize("source", ["npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "text"])

@@ -18,6 +18,7 @@ def installed(prefix: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> str:
     record = prefix / "lib" / "python3" / "site-packages" / f"{name}-1.dist-info" / "RECORD"
     record.parent.mkdir(parents=True)
     record.write_text("../../libmpi.so.40,sha256=x,1\n")
+    record.with_name("METADATA").write_text(f"Name: {name}\nVersion: 1\n")
     (prefix / "lib" / "libmpi.so.40").touch()
     monkeypatch.syspath_prepend(record.parent.parent)
     return str(prefix / "lib" / "libmpi.so.40")
