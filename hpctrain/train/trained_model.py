@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -220,7 +221,10 @@ def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> 
             f"{run_dir.path} has no {run_dir.preparation.name}, so its model needs the data that it was trained on, "
             f"at their path or beside the run directory: {error}"
         ) from error
-    return data.preparation
+    preparation = data.preparation
+    del data
+    gc.collect()  # closes the files: while ours is open, HDF5 would not let the caller open it with a lock
+    return preparation
 
 
 def _named_columns(samples: Any) -> dict[str, Any] | None:
