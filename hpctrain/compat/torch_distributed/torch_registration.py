@@ -19,7 +19,7 @@ from hpctrain.compat.torch_distributed.torch_work import BackgroundWork
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import correct_slurm_variables, detect_launcher, set_torchrun_variables
 
-OLDEST, NEWEST = (2, 10), (2, 14)
+OLDEST, NEWEST = (2, 10), (2, 16)
 """The supported versions of torch, which were tested. In 2.6 a functional collective never returns."""
 
 

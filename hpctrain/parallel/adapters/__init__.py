@@ -24,7 +24,7 @@ def trainable_of(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callab
         from hpctrain.parallel.adapters.torch_parameters import refuse_token_counts
         from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 
-        check_torch_version()
+        check_torch_version(warn if plan.world.rank == 0 else lambda _: None)
         ranks = RankGroup(plan.world.rank, plan.world.size, plan.world.comm.gather_objects)
         ranks.each(lambda: refuse_token_counts(model, plan))  # stages have different layers
         return TorchTrainable(model, optimizers, plan, warn)

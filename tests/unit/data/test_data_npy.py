@@ -205,9 +205,7 @@ def test_damaged_archives_are_named(open_one: Open, tmp_path: Path, damage: str)
     if damage == "method":
         content[entry + 10] = 99
     path.write_bytes(content)
-    with pytest.raises(
-        DataError, match=r"a.npz(: array \"x\")? (cannot be read|is neither .* a complete .npz)"
-    ):
+    with pytest.raises(DataError, match=r"a.npz(: array \"x\")? (cannot be read|is neither .* a complete .npz)"):
         open_one(source="npy", path=str(path))
 
 
