@@ -21,7 +21,11 @@ QUICK = (
     "600",
 )  # as long as it takes: what is slow on a busy machine is not left out
 SIZES = (4, 100, 101, 65536)
-CHOICE = f"import hpctrain; group = hpctrain.init(); print(group.rank, *map(group.thresholds.at, {SIZES}))"
+# One write for each rank: a launcher may mix the pieces of lines.
+CHOICE = (
+    "import sys; sys.stdout.reconfigure(write_through=False); "
+    f"import hpctrain; group = hpctrain.init(); print(group.rank, *map(group.thresholds.at, {SIZES}))"
+)
 
 
 @pytest.fixture

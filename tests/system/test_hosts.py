@@ -6,11 +6,15 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 
 def test_ranks_that_wait_leave_their_cores_to_other_hosts(
-    hosts: None, launch: Callable, repository: Path, tmp_path: Path
+    hosts: None, is_mpi_wheel: bool, launch: Callable, repository: Path, tmp_path: Path
 ) -> None:
     """Torch with gradients that travel while backward runs: a rank waits for others in every way that there is."""
+    if not is_mpi_wheel:
+        pytest.skip("the hosts of the benchmarks are started with options of the wheel's mpirun")
     program = str(repository / "tests" / "system" / "on_hosts.py")
     done = launch(
         "python", program, f"run.dir={tmp_path}/run", "training.max_steps=20", "run.curves=false", timeout=240

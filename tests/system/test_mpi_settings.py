@@ -50,12 +50,12 @@ def test_crowding_under_a_wrapper_script(launch: Callable, tmp_path: Path, same_
     assert same_core or "OMPI_MCA_mpi_yield_when_idle" not in said
 
 
-def test_a_parameter_file_is_respected(launch: Callable, tmp_path: Path) -> None:
+def test_a_parameter_file_is_respected(launch: Callable, is_mpi_wheel: bool, tmp_path: Path) -> None:
     (tmp_path / ".openmpi").mkdir()
     (tmp_path / ".openmpi" / "mca-params.conf").write_text("btl = ^uct,ofi\n")
     said = json.loads(launch("python", "-c", SAY, ranks=1, env={"HOME": str(tmp_path)}).stdout)
     assert said.get("OMPI_MCA_btl") != "^ofi"
-    assert said["OMPI_MCA_osc"] == "^ucx"
+    assert said.get("OMPI_MCA_osc") == ("^ucx" if is_mpi_wheel else None)
 
 
 def test_asynchronous_calls_end_without_threads(launch: Callable) -> None:

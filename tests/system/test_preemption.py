@@ -40,7 +40,8 @@ STEP_10 = "0:step-00000010"  # a checkpoint of the first start, written and not 
 CRASHED_IN_INIT = "mca_pml_ob1_recv_frag_callback_match"
 # Hosts that are namespaces of one machine must not find out that they share its memory, and have the same cores.
 APART = (
-    "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,sm,tcp UCX_TLS=tcp,self PRTE_MCA_hwloc_default_binding_policy=none",
+    "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp UCX_TLS=tcp,self",  # vader: shared memory, in Open MPI 4 and 5
+    "export PRTE_MCA_hwloc_default_binding_policy=none OMPI_MCA_hwloc_base_binding_policy=none",
 )
 
 # Some lose their hosts, so that each kind of job has hosts of its own.

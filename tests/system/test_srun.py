@@ -103,11 +103,14 @@ def test_a_batch_script_starts_mpirun(
 
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH"])
 def test_worlds_of_one_are_refused_with_the_way_out(
-    run_step: Callable, request: pytest.FixtureRequest, tmp_path: Path, library: str
+    run_step: Callable, request: pytest.FixtureRequest, is_mpi_wheel: bool, tmp_path: Path, library: str
 ) -> None:
     """Without --mpi=... each process would be a world of its own, and all would write the same files."""
     venv = OPEN_MPI_VENV if library == "Open MPI" else request.getfixturevalue("mpich_venv")
     done = run_step(tmp_path / "run", *SHORT, mpi="none", ranks=3, venv=venv)
+    if library == "Open MPI" and not is_mpi_wheel and "direct launched" in done.stderr:  # version 4 refuses by itself
+        assert (done.returncode, (tmp_path / "run").exists()) == (1, False)
+        return
     assert done.returncode == 2
     (told,) = [line for line in done.stderr.splitlines() if line.startswith("hpctrain: ")]
     assert told.startswith("hpctrain: srun started 3 processes")
