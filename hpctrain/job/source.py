@@ -150,6 +150,8 @@ def _others(path: Path) -> str:
     meant = nearest(path.name, [Path(name).name for name in found])
     if meant:
         return "; did you mean " + next(name for name in found if Path(name).name == meant) + "?"
+    if path.name in (file.name for file in (resources.files("hpctrain.job") / "examples").iterdir()):
+        return f"; `hpctrain new job {path.stem}` writes it to the working directory"
     return f"; available: {', '.join(found[:5])}" if found else ""
 
 

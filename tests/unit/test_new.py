@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import load_site
 from hpctrain.new import KINDS, main
@@ -29,6 +30,11 @@ def test_written_files_are_accepted():
     assert main(["job", "digits_mlp.toml"]) == main(["site", "gpu"]) == 0
     assert load_job("digits_mlp.toml").model.kind == "mlp"
     assert load_site("gpu.toml").gpus_per_node == 4
+
+
+def test_a_missing_job_file_that_is_packaged_points_to_the_command():
+    with pytest.raises(SettingsError, match="`hpctrain new job digits_mlp` writes it"):
+        load_job("jobs/digits_mlp.toml")
 
 
 def test_without_a_kind_all_kinds_are_listed(capsys):
