@@ -40,6 +40,7 @@ setup(
             "expecttest",  # which torch's own tests import
             "fsspec",
             "hypothesis",
+            "markdown-it-py",
             "mypy",
             "pandas",
             "pre-commit",
