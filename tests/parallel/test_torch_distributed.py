@@ -143,6 +143,22 @@ def test_what_moves_as_it_is(dtype: torch.dtype) -> None:
         assert all(_same(exchanged[other], everyones[(rank + other) % size]) for other in range(size))
 
 
+@pytest.mark.parametrize("by_messages", [False, True])
+def test_gather_into_one_tensor(group: Group, by_messages: bool) -> None:
+    """By the method, which older versions of torch have no function for."""
+    ranks: Any = process_group_by_messages(group) if by_messages and group.size > 1 else dist.group.WORLD
+    opts = dist.GatherOptions()
+    for root, length in product((0, group.size - 1), (0, 5, LONG)):
+        opts.rootRank = root
+        whole = torch.zeros(length, group.size).t()
+        ranks.gather_single(whole, of_rank(group.rank, length), opts).wait()
+        assert torch.equal(whole, of_all(length) * (group.rank == root))
+    with pytest.raises((ValueError, dist.DistBackendError), match=r"the output has 1 elements, but must have"):
+        ranks.gather_single(torch.empty(1), torch.ones(2), opts).wait()
+    if ranks is not dist.group.WORLD:
+        ranks.shutdown()
+
+
 def _same(ours: torch.Tensor, expected: torch.Tensor) -> bool:
     return torch.equal(ours.contiguous().view(torch.uint8), expected.contiguous().view(torch.uint8))
 
@@ -477,6 +493,18 @@ def test_a_rank_that_does_not_come() -> None:
         with pytest.raises(dist.DistBackendError, match=r"all_reduce: Timed out waiting 200ms"):
             dist.all_reduce(torch.ones(1), group=short)
     dist.barrier()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("milliseconds", [0, 50])
+def test_a_monitored_barrier_has_its_own_timeout(milliseconds: int) -> None:
+    part = dist.new_group()
+    part.monitored_barrier(timedelta(seconds=60), wait_all_ranks=True)
+    if dist.get_rank() == 0:
+        with pytest.raises(dist.DistBackendError, match=rf"barrier: Timed out waiting {milliseconds}ms"):
+            part.monitored_barrier(timedelta(milliseconds=milliseconds))
+    dist.barrier()
+    dist.destroy_process_group(part)
 
 
 @pytest.mark.mpi(min_size=2)

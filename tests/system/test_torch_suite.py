@@ -12,10 +12,11 @@ from outcomes import LEFT_OUT, PASSED, reported
 # Why torch's tests do not apply; docs/howto/from_torchrun.md says the same in words.
 DO_NOT_APPLY = re.compile(
     "CUDA|N[Cc][Cc][Ll]|{'nccl'}|no torchvision"  # GPUs and their library; a package that is not installed
+    "|accelerator is not available|Need at least . accelerator devices"  # newer versions' words for GPUs
+    "|expects the error messages of Gloo"
     "|[Ss]mall world size|(exact )?world size of 4"  # which another of the launches below has
     "|github.com/pytorch/pytorch/|NVIDIA internal CI"  # switched off by torch for all backends
 )
-FOR_GLOO_ALONE = re.compile("test_monitored_barrier")  # torch refuses to call it on any other backend
 
 
 @pytest.mark.slow
@@ -28,9 +29,7 @@ def test_all_that_apply_pass(launch: Callable, repository: Path, ranks: int) -> 
     failed = {
         name: outcome
         for name, outcome in outcomes.items()
-        if outcome != PASSED
-        and not (outcome.startswith(LEFT_OUT) and DO_NOT_APPLY.search(outcome))
-        and not FOR_GLOO_ALONE.match(name)
+        if outcome != PASSED and not (outcome.startswith(LEFT_OUT) and DO_NOT_APPLY.search(outcome))
     }
     assert not failed
     assert sum(outcome == PASSED for outcome in outcomes.values()) > 60

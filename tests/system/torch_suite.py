@@ -49,6 +49,8 @@ def outcome_of(test: Any, name: str) -> str:
     """Of this rank."""
     if reason := getattr(getattr(test, name), "left_out", ""):
         return f"{LEFT_OUT}{reason}"
+    if name.startswith("test_monitored_barrier"):
+        return f"{LEFT_OUT}expects the error messages of Gloo"
     dist.init_process_group("hpctrain", timeout=timedelta(seconds=SECONDS))
     try:
         test.setUp()

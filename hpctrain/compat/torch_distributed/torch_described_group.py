@@ -64,7 +64,10 @@ class DescribedGroup(_ProcessGroup):  # type: ignore[misc]
         """This object, for every device."""
         return self
 
+    get_backend = _get_backend
+
     supports_splitting = supports_coalescing = False  # attributes that torch reads from a backend
+    supports_window = supports_reconfigure = False  # and from a group
 
     @property
     def _device_types(self) -> list[torch.device]:

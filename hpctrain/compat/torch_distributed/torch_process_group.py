@@ -225,6 +225,20 @@ class HpctrainProcessGroup(DescribedGroup):
             incoming = for_ranks("output tensors", parts, self.getSize(), is_read=False)
         return self._all_to_all("gather", f"gather to rank {root} of {own.dtype}", outgoing, incoming, parts, opts)
 
+    def gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
+        """On `opts.rootRank`, join the tensors of all ranks in `output`; that of other ranks is unchanged."""
+        with self._share_error("gather_single"):
+            root, size = root_of(opts, self.getSize()), self.getSize()
+            is_root = root == self.getRank()
+            if is_root:
+                check_alike("output", output, size * input.numel(), input.dtype)
+            whole = Operand(output if is_root else torch.empty(0), is_read=False)
+            outgoing = [as_bytes(part.flat) for part in for_root(root, input, size)]
+            incoming = equal_parts(size, as_bytes(whole.flat))
+        words = f"gather_single to rank {root} of {input.numel()} {input.dtype}"
+        steps = partial(self._collectives.all_to_all, words, outgoing, incoming)
+        return self._start("gather_single", steps, [whole], [output], opts)
+
     def scatter(self, outputs: Tensors, inputs: Lists, opts: Any = None) -> Work:
         """Copy `inputs[0][q]` of `opts.rootRank` to `outputs[0]` of rank q."""
         with self._share_error("scatter"):
@@ -281,6 +295,11 @@ class HpctrainProcessGroup(DescribedGroup):
         """Complete when all ranks have called this."""
         return self._start("barrier", partial(self._collectives.barrier, "barrier"), [], [], opts)
 
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        """Return when all ranks have called this; after `timeout` each rank that waits raises DistBackendError."""
+        # For `wait`, 0 means the timeout of the group; here it means no time at all.
+        self.barrier().wait(self._timeout if timeout is None else max(timeout, timedelta.resolution))
+
     def send(self, tensors: Tensors, dest: int, tag: int = 0) -> Work:
         """Complete when `tensors[0]` may be changed."""
         (tensor,) = listed(tensors)
@@ -305,6 +324,7 @@ class HpctrainProcessGroup(DescribedGroup):
     # The names used by torch before it renamed them.
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
+    gather_into_tensor = gather_single
     _reduce_scatter_base = reduce_scatter_single
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from functools import wraps
 from types import FunctionType
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch._C._dynamo import eval_frame
-from torch.distributed import Backend, Work, distributed_c10d
+from torch.distributed import Backend, ProcessGroup, Work, distributed_c10d
 from torch.distributed.algorithms.join import Join, Joinable
 from torch.distributed.rendezvous import _rendezvous_handlers
 
@@ -35,6 +36,7 @@ def register() -> None:
         vars(distributed_c10d).update(_MPI_AVAILABLE=True, ProcessGroupMPI=MpiBackend, Store=MpiStore)
     follow_futures()
     keep_works_of_join()
+    keep_from_flight_recorder()
     for called in (HpctrainProcessGroup, BackgroundWork):
         keep_from_compiler(called)
     launcher = detect_launcher()
@@ -70,6 +72,23 @@ def keep_works_of_join() -> None:
         return work
 
     Join.notify_join_context = staticmethod(notify_and_keep)  # type: ignore[method-assign]
+
+
+def keep_from_flight_recorder() -> None:
+    """Exclude our process groups from the flight recorder, where torch attaches one to every group.
+
+    It needs a backend written in C++. Torch recognizes other groups by their lack of device types, but ours state them.
+    """
+    attach = getattr(distributed_c10d, "_maybe_attach_flight_recorder", None)
+    if attach is None:
+        return
+
+    @wraps(attach)
+    def attach_to_others(pg: ProcessGroup, *args: Any, **kwargs: Any) -> None:
+        if not isinstance(pg, HpctrainProcessGroup):
+            attach(pg, *args, **kwargs)
+
+    vars(distributed_c10d).update(_maybe_attach_flight_recorder=attach_to_others)
 
 
 def check_version(version: str) -> None:
