@@ -7,6 +7,7 @@ from math import prod
 from pathlib import Path
 
 import torch
+import torch.fx.experimental.symbolic_shapes  # before the limit is set: torch 2.10 loads it for weights without memory
 
 from hpctrain import column, row
 

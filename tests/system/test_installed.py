@@ -22,7 +22,7 @@ from hpctrain.version import __version__
 pytestmark = pytest.mark.xdist_group("installed")
 
 SECONDS = 300.0  # for one command, on a very busy machine
-WITHOUT_CHECKOUT = {"PYTHONPATH": "", "LD_LIBRARY_PATH": ""}  # the Makefile points the latter to the MPI in .venv
+WITHOUT_CHECKOUT = {"PYTHONPATH": ""}
 HOUSES = """\
 [data]
 source = "csv"

@@ -7,6 +7,7 @@ wrong fails its own tests alone. How they come to wait at a bad moment stands in
 from __future__ import annotations
 
 import contextlib
+import shlex
 import subprocess
 import sys
 import time
@@ -129,13 +130,14 @@ def tell(cluster: Cluster, stories: dict[Story, list[Job]], jobs: list[Job]) -> 
 
 
 @pytest.fixture(scope="module")
-def work(mpich_venv: Path, repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def work(mpich_venv: Path, environment: Callable, repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with a batch script for each launcher, in which the jobs run."""
     work = tmp_path_factory.mktemp("jobs")
     paths = f"export PYTHONPATH={Path(__file__).parent / 'bad_moments'}:{repository}"
     for launcher in LAUNCHERS:
         venv = mpich_venv if launcher == "srun-pmi2" else Path(sys.prefix)
-        site = Site(launcher=launcher, interface="eth0", setup=[*APART, paths])
+        libraries = f"export LD_LIBRARY_PATH={shlex.quote(environment(venv, {}).get('LD_LIBRARY_PATH', ''))}"
+        site = Site(launcher=launcher, interface="eth0", setup=[*APART, paths, libraries])
         batch = SlurmResources(
             overrides=SETTINGS, nodes=2, ranks_per_node=1, time="10", python=str(venv / "bin" / "python")
         )

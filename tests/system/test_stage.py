@@ -47,7 +47,8 @@ def venv(tmp_path: Path) -> Path:
     venv = tmp_path / "venv"
     packages = venv / "lib" / f"python3.{sys.version_info.minor}" / "site-packages"
     for name in PACKAGES:
-        for file in metadata.files(name) or ():
+        # The lowest version of pydantic does not bring typing_inspection.
+        for file in (file for package in metadata.distributions(name=name) for file in package.files or ()):
             if ".." not in file.parts and Path(file.locate()).is_file():
                 target = packages / file
                 target.parent.mkdir(parents=True, exist_ok=True)
