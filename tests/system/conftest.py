@@ -308,9 +308,8 @@ def _environment(venv: Path, added: Mapping[str, str]) -> dict[str, str]:
     inherited["PATH"] = f"{venv / 'bin'}{os.pathsep}{inherited.get('PATH', os.defpath)}"
     if venv != Path(sys.prefix):  # the Makefile points to the MPI of the tests, which another environment must not load
         folders = inherited.get("LD_LIBRARY_PATH", "").split(os.pathsep)
-        inherited["LD_LIBRARY_PATH"] = os.pathsep.join(
-            name for name in folders if not name.startswith(f"{sys.prefix}/")
-        )
+        others = (name for name in folders if not name.startswith(f"{sys.prefix}/"))
+        inherited["LD_LIBRARY_PATH"] = os.pathsep.join(others)
     return {**inherited, **LAUNCH_ENVIRONMENT, "VIRTUAL_ENV": str(venv), **added}
 
 

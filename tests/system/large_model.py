@@ -14,6 +14,8 @@ from hpctrain import column, row
 
 def network(input_shape: tuple[int, ...], num_outputs: int, width: int, depth: int) -> torch.nn.Module:
     """Of `depth` large layers. From now on the process may take 1.3 times the memory of their weights."""
+    for dtype in (torch.float32, torch.float64):  # a BLAS library takes its work space at the first product
+        torch.ones(256, 256, dtype=dtype, device="cpu") @ torch.ones(256, 256, dtype=dtype, device="cpu")
     data_pages = int(Path("/proc/self/statm").read_text().split()[5])
     limit = data_pages * resource.getpagesize() + int(1.3 * 4 * depth * width**2)
     resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))

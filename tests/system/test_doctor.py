@@ -79,7 +79,8 @@ def test_open_mpi_started_by_the_launcher_of_mpich(launch: Launch, python: dict[
 
 
 def test_mpich_started_by_the_launcher_of_open_mpi(launch: Launch, python: dict[str, str], mpich_venv: Path) -> None:
-    done = launch(str(mpich_venv / "bin" / "python"), "-m", "hpctrain.doctor", ranks=2, env=python)
+    of_mpich = ("env", "-u", "LD_LIBRARY_PATH", str(mpich_venv / "bin" / "python"))  # mpirun adds its library there
+    done = launch(*of_mpich, "-m", "hpctrain.doctor", ranks=2, env=python)
     assert done.returncode == 2
     text = " ".join(done.stdout.split())
     assert "problem launcher mpirun (Open MPI) started this process, but Python loads MPICH" in text

@@ -13,6 +13,7 @@ import sys
 import tarfile
 import venv
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -65,24 +66,27 @@ def wheel(source, tmp_path_factory):
     return wheel
 
 
-def install(requirement, folder, repository):
-    """A fresh virtual environment with that requirement and what it declares, and nothing else."""
+def install(requirement, folder):
+    """A fresh virtual environment with that requirement and what it declares, in the versions that the tests have."""
     venv.create(folder, symlinks=True)
+    names = {package.name for package in metadata.distributions()} - {"hpctrain"}
+    pins = (f"{name}=={metadata.version(name).partition('+')[0]}\n" for name in names)
+    (folder / "constraints.txt").write_text("".join(pins))
     pip = (sys.executable, "-m", "pip", "--python", folder / "bin" / "python")
-    call(*pip, "install", "--no-compile", "-c", repository / "constraints.txt", requirement, cwd=folder)
+    call(*pip, "install", "--no-compile", "-c", "constraints.txt", requirement, cwd=folder)
     return folder
 
 
 @pytest.fixture(scope="module", params=["wheel", pytest.param("git", marks=pytest.mark.slow)])
-def installed(request, source, repository, tmp_path_factory):
+def installed(request, source, tmp_path_factory):
     """The environment, and the engine that its jobs use."""
     folder = tmp_path_factory.mktemp("venv")
     if request.param == "wheel":
-        return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder, repository), "numpy"
+        return install(f"{request.getfixturevalue('wheel')}[mpi,report]", folder), "numpy"
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
     for arguments in (("init",), ("add", "--all"), ("commit", "--message", "All files")):
         call(*git, *arguments, cwd=source)
-    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder, repository), "torch"
+    return install(f"hpctrain[mpi,torch,report] @ git+{source.as_uri()}", folder), "torch"
 
 
 @pytest.fixture

@@ -128,8 +128,8 @@ def test_under_mpich(launch: Callable, mpich_venv: Path, tmp_path: Path, ranks: 
 
 def test_another_mpis_launcher_is_refused_with_the_way_out(launch: Callable, mpich_venv: Path, tmp_path: Path) -> None:
     """Open MPI's mpirun starting ranks of MPICH: each would be a world of its own, all writing the same files."""
-    python = str(mpich_venv / "bin" / "python")
-    done = launch(python, "-m", "hpctrain.train", f"run.dir={tmp_path}/run", *SHORT, ranks=2)
+    python = ("env", "-u", "LD_LIBRARY_PATH", str(mpich_venv / "bin" / "python"))  # mpirun adds its library there
+    done = launch(*python, "-m", "hpctrain.train", f"run.dir={tmp_path}/run", *SHORT, ranks=2)
     assert done.returncode == 2
     assert "Python loads MPICH" in done.stderr
     assert str(mpich_venv / "bin" / "mpiexec") in done.stderr
