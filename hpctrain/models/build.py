@@ -137,8 +137,9 @@ class KindBlocks:
         chunks = chunks or {0: range(len(specs))}
         own = set(chain.from_iterable(chunks.values()))
         made: dict[LayerSpec, Any] = {}
-        for index in sorted(own):
-            specs[index].make(library, made)
+        with library.creating():
+            for index in sorted(own):
+                specs[index].make(library, made)
         layers = {name: made[spec] for name, spec in zip(self.names, specs, strict=True) if spec in made}
         names = {number: [self.names[index] for index in blocks] for number, blocks in chunks.items()}
         stage = library.assemble(layers, names, partial(draw_parts, self._draw, self.parts))

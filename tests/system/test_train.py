@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from importlib import metadata
 from pathlib import Path
 
 import numpy as np
@@ -96,14 +95,11 @@ def test_torch_jobs_never_load_torchs_compiler(launch: Callable, tmp_path: Path)
     }
     short = ("model.engine=torch", "training.max_steps=3", "run.curves=false")
     runs = [[f"run.dir={tmp_path}/{kind}", f"model.kind={kind}", *short, *more] for kind, more in kinds.items()]
-    unloaded = {"torch._dynamo"}
-    if not metadata.version("torch").startswith("2.10."):  # which loads this itself, for weights without memory
-        unloaded.add("torch.fx.experimental.symbolic_shapes")
     script = (
         "import sys; from hpctrain.job.load import load_job; from hpctrain.launch.world import join; "
         f"world = join(); from hpctrain.train.run import Session, run_job; "
         f"[run_job(Session(load_job(None, settings), world)) for settings in {runs}]; "
-        f"sys.exit(not {unloaded}.isdisjoint(sys.modules))"
+        "sys.exit(not {'torch._dynamo', 'torch.fx.experimental.symbolic_shapes'}.isdisjoint(sys.modules))"
     )
     assert launch("python", "-c", script, ranks=2).returncode == 0
     assert [summary(tmp_path / kind)["steps"] for kind in kinds] == [3, 3, 3]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol, TypeVar
 
 import numpy as np
@@ -158,6 +159,9 @@ class Library(Layers[Layer], Protocol):
 
     def domain_flatten(self, rows: Sequence[range]) -> Layer:
         """`flatten` for images of which each rank has these rows: it returns some whole samples on each rank."""
+
+    def creating(self) -> AbstractContextManager[object]:
+        """The context in which layers are created, before `assemble` initialises them."""
 
     def assemble(self, layers: Mapping[str, Layer], chunks: Mapping[int, Sequence[str]], draw: Draw) -> Stage:
         """Initialise layers, given by their names in the whole model; each chunk consists of some of them."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from hpctrain.layout.parts import Part
 from hpctrain.models.blocks import Stage
@@ -231,6 +232,10 @@ class NnLayers:
     def beside(self, branch: Mapping[str, Module]) -> Module:
         """Concatenates x and branch(x)."""
         return Beside(self._xp, branch)
+
+    def creating(self) -> AbstractContextManager[object]:
+        """Needs nothing."""
+        return nullcontext()
 
     def assemble(self, layers: Mapping[str, Module], chunks: Mapping[int, Sequence[str]], draw: Draw) -> Stage:
         """As Sequential. The first chunk does not compute the gradient of its input."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 
 import torch
 
@@ -16,6 +17,7 @@ from hpctrain.models.layers.torch_dropout import KeyedDropout, MaskingNoise, Noi
 from hpctrain.models.layers.torch_experts import Experts
 from hpctrain.models.layers.torch_matmul import Linear
 from hpctrain.models.layers.torch_recurrent import LSTM, RNN, ImageToSequence, LastPosition
+from hpctrain.models.layers.torch_skip_init import WithoutInitialValues
 from hpctrain.models.layers.torch_split_classes import SplitEmbedding
 from hpctrain.models.layers.torch_split_conv import SplitConv2d
 from hpctrain.models.layers.torch_split_linear import SplitLinear, torch_axis
@@ -247,6 +249,10 @@ class TorchLayers:
     def beside(self, branch: Mapping[str, torch.nn.Module]) -> torch.nn.Module:
         """Concatenates x and branch(x)."""
         return Beside(OrderedDict(branch))
+
+    def creating(self) -> AbstractContextManager[object]:
+        """Skips torch's own initialisation."""
+        return WithoutInitialValues()
 
     @torch.no_grad()
     def assemble(self, layers: Mapping[str, torch.nn.Module], chunks: Mapping[int, Sequence[str]], draw: Draw) -> Stage:

@@ -10,15 +10,15 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import torch
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
-from torch.overrides import TorchFunctionMode
 
 from hpctrain.errors import MemoryShortage, is_out_of_memory
+from hpctrain.models.layers.torch_skip_init import WithoutInitialValues
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 
 M = TypeVar("M")
@@ -63,7 +63,7 @@ def _check_on_meta(make: Callable[[], object], size_check: SizeCheck) -> None:
             size_check.check(ModelSize([BlockSize(0)], num_weights, is_complete=False))
 
     try:
-        with torch.device("meta"), _WithoutInitialValues(), _counting(check_so_far):
+        with torch.device("meta"), WithoutInitialValues(), _counting(check_so_far):
             model = make()
     except MemoryShortage:
         raise
@@ -109,15 +109,3 @@ def _random_states() -> Callable[[], None]:
         torch.set_rng_state(of_torch)
 
     return restore
-
-
-class _WithoutInitialValues(TorchFunctionMode):
-    """Skips the initialisation of tensors without memory, for which torch would load its compiler."""
-
-    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if getattr(function, "__name__", "") in ("normal_", "uniform_", "kaiming_uniform_"):
-            tensor = args[0] if args else kwargs["tensor"]
-            if tensor.is_meta:
-                return tensor
-        return function(*args, **kwargs)
