@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import re
 import sys
 from collections.abc import Generator
 from dataclasses import replace
@@ -260,8 +261,8 @@ def _needs(item: pytest.Item) -> Needs:
 
 
 def _case(item: pytest.Item) -> str:
-    """The name of a test with its parameters, the same in all worlds."""
-    return item.nodeid.replace(_name_of(_size(item)), "")
+    """The name of a test with its parameters: the same in all worlds, and in whichever subject folder it lies."""
+    return re.sub(r"(?<=^tests/parallel/)\w+/", "", item.nodeid).replace(_name_of(_size(item)), "")
 
 
 def _function(item: pytest.Item) -> str:

@@ -151,7 +151,7 @@ class Ranks:
         self.end()
         venv, self._size = Path(sys.prefix), size
         self._folder, self._number = self._folders.mktemp("ranks"), 0
-        program = ["python", str(self._repository / "tests" / "system" / "several_runs.py"), str(self._folder)]
+        program = ["python", str(self._repository / "tests/support/programs/several_runs.py"), str(self._folder)]
         command = [str(venv / "bin" / "mpirun"), "-n", str(size), *program]
         self._launched = Launched(command, _environment(venv, {}), self._repository)
         return self._launched

@@ -1,0 +1,1 @@
+"""What tests of several folders share. `programs/` holds what they launch."""

@@ -1,0 +1,112 @@
+"""Runs and studies of earlier releases continue as those releases continue them, also in another folder.
+
+scripts/make_release_fixtures.py makes tests/releases/ from git history.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import hpctrain
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.collectives.all_reduce import ALGORITHMS
+from hpctrain.collectives.tuning import file as tuning_file
+
+RELEASES = Path(__file__).parents[2] / "releases"
+FIRST, SECOND = "3835b1a", "ef529ebf"
+RUNS = [(run.parents[1].name, run.name.removeprefix("run-")) for run in sorted(RELEASES.glob("*/project/run-*"))]
+
+
+def copied(release: str, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(RELEASES / release / "project", tmp_path / "moved", copy_function=shutil.copy))
+
+
+def assert_same_weights(run: Path, release: str, name: str) -> None:
+    checkpoint = Checkpoint(run / "checkpoints" / "step-00000008")
+    expected = load_file(RELEASES / release / "continued" / f"{name}.safetensors")
+    assert sorted(checkpoint.names("model")) == sorted(expected)
+    for weight, values in expected.items():
+        np.testing.assert_allclose(checkpoint.read(f"model/{weight}"), values, rtol=1e-9, atol=1e-12, err_msg=weight)
+
+
+def test_both_releases_have_runs() -> None:
+    assert {release for release, _ in RUNS} == {FIRST, SECOND}
+
+
+@pytest.mark.parametrize(("release", "name"), RUNS)
+def test_a_run_continues_as_with_its_release(release: str, name: str, train_all: Callable, tmp_path: Path) -> None:
+    """From another working directory, with nothing but its own record; the second time that is of today's format."""
+    run = copied(release, tmp_path) / f"run-{name}"
+    ranks = json.loads((run / "job.json").read_text())["run"]["local_ranks"] or 1
+    again = [f"run.dir={run}", "run.resume=auto"]
+    train_all([again, [*again, "training.max_steps=8"]], ranks=ranks)
+    assert_same_weights(run, release, name)
+
+
+@pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run[1] in ("table", "netcdf", "parquet")])
+def test_a_model_predicts_as_in_its_run(release: str, name: str, tmp_path: Path) -> None:
+    """The test loss that the release has recorded follows from today's predictions."""
+    import h5py
+    import pyarrow.parquet
+
+    from hpctrain.data.order import hold_out
+
+    project = copied(release, tmp_path)
+    model = hpctrain.load_model(project / f"run-{name}")
+    if name == "table":
+        table = np.loadtxt(project / "houses.csv", delimiter=",", skiprows=1)
+        samples = dict(zip(("Unnamed: 0", "area", "target", "price"), table.T, strict=True))
+        errors = model.predict(samples) - samples["price" if release == FIRST else "target"]
+        losses = errors**2
+    else:
+        if name == "parquet":
+            samples = pyarrow.parquet.read_table(project / "rows.parquet")
+        else:
+            with h5py.File(project / "sea.nc") as file:
+                depth = file["depth"][:] if release == FIRST else file["depth"][:] * 0.5 + 3
+                samples = np.stack([depth, file["time"][:]], axis=1)
+        scores = model.outputs(samples)
+        losses = np.log(np.exp(scores).sum(axis=1)) - scores[np.arange(30), np.arange(30) % 3]
+    recorded = json.loads((project / f"run-{name}" / "summary.json").read_text())["final"]["test_loss"]
+    assert losses[hold_out(30, 0.2, 0)[1]].mean() == pytest.approx(recorded, rel=1e-9)
+
+
+def test_a_model_without_its_preparation_and_data_says_what_it_needs(tmp_path: Path) -> None:
+    project = copied(FIRST, tmp_path)
+    (project / "houses.csv").unlink()
+    with pytest.raises(hpctrain.DataError, match=r"needs the data that it was trained on.*houses\.csv"):
+        hpctrain.load_model(project / "run-table")
+
+
+def test_a_run_of_the_first_release_refuses_another_target(launch: Callable, tmp_path: Path) -> None:
+    command = ("python", "-m", "hpctrain.train", "run.dir=run-table", "run.resume=auto", "data.target=target")
+    done = launch(*command, cwd=copied(FIRST, tmp_path))
+    assert done.returncode == 2
+    assert "target was price and is target" in done.stderr
+
+
+@pytest.mark.parametrize("release", [FIRST, pytest.param(SECOND, marks=pytest.mark.slow)])
+def test_a_study_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
+    """Its folder, Python and mpirun were below /old."""
+    study = copied(release, tmp_path) / "study"
+    before = (study / "runs/strong-1-ranks-1/summary.json").read_bytes()
+    done = launch("python", "-m", "hpctrain.study", "continue", "moved/study", cwd=tmp_path, timeout=180)
+    assert done.returncode == 0
+    assert (study / "runs/strong-1-ranks-1/summary.json").read_bytes() == before
+    assert_same_weights(study / "runs/strong-2-ranks-1", release, "study")
+    assert (study / "results.csv").read_text().count(",completed,") == 2
+    assert (study / "report.html").exists()
+
+
+@pytest.mark.parametrize("release", [FIRST, SECOND])
+def test_a_tuning_file_is_read_whole(release: str, tmp_path: Path) -> None:
+    path = RELEASES / release / "tuning.json"
+    tuning_file.write(tmp_path / "again.json", tuning_file.read(path, ALGORITHMS))
+    assert json.loads((tmp_path / "again.json").read_text()) == json.loads(path.read_text())

@@ -1,0 +1,31 @@
+"""Transfers of more than 2 GiB. Two ranks need about 18 GB together, so these tests run one after another."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+OWN = ("broadcasts", "messages", "reductions", "gathers", "objects", "windows", "state")
+DROP_INS = ("torch_distributed", "horovod")
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("long_transfers")
+@pytest.mark.parametrize("library", ["Open MPI", "MPICH", "local shared memory"])
+def test_more_than_2_gib_arrive(
+    launch: Callable, repository: Path, request: pytest.FixtureRequest, library: str
+) -> None:
+    env = {"PYTHONPATH": str(repository / "tests")}
+    # A launch for each, because a process may keep freed memory. The environment of MPICH has no torch.
+    for name in OWN if library == "MPICH" else (*OWN, *DROP_INS):
+        program = ("-m", "support.long_transfers", name)
+        if library == "local shared memory":
+            done = launch("python", "-m", "hpctrain.local", "-n", "2", *program, env=env, timeout=900)
+        else:
+            venv = request.getfixturevalue("mpich_venv") if library == "MPICH" else Path(sys.prefix)
+            done = launch("python", *program, ranks=2, venv=venv, env=env, timeout=900)
+        assert done.returncode == 0
+        assert done.stdout.count(f"{name} are right over {library}") == 2

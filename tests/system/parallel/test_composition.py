@@ -1,0 +1,151 @@
+"""Every cell of the table of what composes with what: it trains or it is refused."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hpctrain.errors import SettingsError
+from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells, table
+from hpctrain.job.load import load_job
+
+PAGE = Path(__file__).parents[3] / "docs" / "howto" / "strategies.md"
+BY_CHANCE = {"… asynchronous", "… bounded", "hogwild"}  # these depend on who comes first, so no two runs are the same
+SAME_STEP_AS_ALL_REDUCE = ["all_reduce", "central", "parameter_server"]
+JOB = (
+    "model.kind=mlp",
+    "model.hidden=[16]",
+    "data.prefetch=0",
+    "training.batch_size=48",
+    "training.evaluate_every=0",
+    "run.progress=none",
+    "run.log_every=1",
+)
+STEPS = 4
+IN_PAIRS = {"parallel.pipeline=2", "parallel.tensor=2", "parallel.domain=2"}  # of ranks, which three are not
+COMPRESSIONS = [option for option in OPTIONS if option.startswith("compression=")]
+AVERAGING = {"parallel.strategy=local_sgd", "parallel.strategy=diloco"}
+SOON = "parallel.sync_every=2"  # so that ranks with steps of their own average within these
+
+ALONE = {name: [f"parallel.{setting}" for setting in settings] for name, settings in STRATEGIES.items()}
+CONTINUED = {  # besides every strategy by itself
+    "sharded optimizer": ["parallel.shard=optimizer"],
+    "sharded gradients, numpy": ["parallel.shard=gradients", "model.engine=numpy", "training.accumulate=2"],
+    "sharded parameters, fp16": ["parallel.shard=parameters", "training.precision=fp16_mixed"],
+    "reproducible": ["training.reproducible=true"],
+    "powersgd": ["parallel.compression=powersgd"],
+    "muon": ["optimizer.name=muon", "parallel.shard=gradients"],
+    "top_k to rank 0": ["parallel.strategy=central", "parallel.compression=top_k"],
+    "overlapped gossip": ["parallel.strategy=gossip", "parallel.overlap=true"],
+    "compressed gossip": ["parallel.strategy=gossip", "parallel.compression=int8"],
+    "overlapped diloco": ["parallel.strategy=diloco", "parallel.overlap=true", "parallel.fragments=2"],
+    "compressed local steps": ["parallel.strategy=local_sgd", "parallel.compression=sign"],
+}
+
+
+def job(run_dir: Path, steps: int, overrides: Iterable[str]) -> list[str]:
+    averages = [SOON] if AVERAGING & {*overrides} else []
+    return [*JOB, *averages, f"run.dir={run_dir}", f"training.max_steps={steps}", *overrides]
+
+
+def summary(run_dir: Path) -> dict[str, Any]:
+    return json.loads((run_dir / "summary.json").read_text())
+
+
+@pytest.fixture
+def train(train_all: Callable, tmp_path: Path) -> Callable[..., dict[str, dict[str, Any]]]:
+    """The summaries of some steps with each of several lists of overrides, by name.
+
+    On three ranks; where they work in pairs, on four.
+    """
+
+    def train(runs: Mapping[str, Sequence[str]]) -> dict[str, dict[str, Any]]:
+        folders = {name: tmp_path / str(number) for number, name in enumerate(runs)}
+        jobs: dict[int, list[list[str]]] = {}  # by the number of ranks
+        for name, overrides in runs.items():
+            ranks = 4 if IN_PAIRS & {*overrides} else 3
+            jobs.setdefault(ranks, []).append(job(folders[name], STEPS, overrides))
+        for ranks, its in jobs.items():
+            train_all(its, ranks=ranks, timeout=600)
+        return {name: summary(folder) for name, folder in folders.items()}
+
+    return train
+
+
+def is_allowed(overrides: Sequence[str]) -> bool:
+    names = [override.partition("=")[0] for override in overrides]
+    try:
+        load_job(None, overrides)
+    except SettingsError:
+        return False
+    return len({*names}) == len(names)
+
+
+def in_few_runs() -> dict[str, list[str]]:
+    """Every option with every strategy that allows it, in a quarter of the runs: with as many others as go with it.
+
+    But a kind of compression with every third strategy, since no two of them go together.
+    """
+    runs, allowed = [], [cell for cell in cells() if not cell.refusal]
+    for number, (name, strategy) in enumerate(ALONE.items()):
+        left_out = {kind for turn, kind in enumerate(COMPRESSIONS) if (turn + number) % 3}
+        of_strategy: list[list[str]] = []
+        for option in [cell.option for cell in allowed if cell.strategy == name and cell.option not in left_out]:
+            fitting = (run for run in of_strategy if is_allowed([*run, *OPTIONS[option]]))
+            run = next(fitting, None)
+            if run is None:
+                of_strategy.append(run := [*strategy])
+            run += OPTIONS[option]
+        runs += of_strategy
+    return {" ".join(run): run for run in runs}
+
+
+def assert_all_have_trained(trained: Mapping[str, dict[str, Any]]) -> None:
+    assert len(trained) > 30
+    for name, told in trained.items():
+        assert (told["status"], told["steps"]) == ("completed", STEPS), name
+        assert told["final"]["train_loss"] < 2.5, name  # a guess among ten digits has 2.303
+
+
+def test_options_train_with_the_strategies_that_allow_them(train: Callable) -> None:
+    assert_all_have_trained(train(in_few_runs()))
+
+
+@pytest.mark.slow
+def test_every_cell_trains_by_itself(train: Callable) -> None:
+    runs = {f"{cell.strategy} | {cell.option}": cell.overrides for cell in cells() if not cell.refusal}
+    assert_all_have_trained(train(runs))
+
+
+def test_refusals_say_what_to_do_instead() -> None:
+    refused = [cell for cell in cells() if cell.refusal]
+    assert len(refused) > 50
+    for cell in refused:
+        assert any(word in cell.refusal for word in ("use ", "leave ", "omit ")), cell
+
+
+def test_strategies_that_mean_the_same_step_come_to_the_same_loss(train: Callable) -> None:
+    trained = train({name: [*ALONE[name], "model.engine=numpy"] for name in SAME_STEP_AS_ALL_REDUCE})
+    losses = [told["final"]["train_loss"] for told in trained.values()]
+    assert losses == pytest.approx([losses[0]] * len(losses), rel=1e-6)
+
+
+def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path) -> None:
+    runs = []
+    for name, overrides in (ALONE | CONTINUED).items():
+        if name not in BY_CHANCE:
+            runs.append(job(tmp_path / name / "whole", STEPS, overrides))
+        runs.append(job(tmp_path / name / "parts", STEPS // 2, overrides))
+        runs.append(job(tmp_path / name / "parts", STEPS, [*overrides, "run.resume=auto"]))
+    train_all(runs, ranks=3, timeout=600)
+    for name in (ALONE | CONTINUED).keys() - BY_CHANCE:
+        whole, parts = (summary(tmp_path / name / part)["weights_sha256"] for part in ("whole", "parts"))
+        assert parts == whole, name
+
+
+def test_the_page_shows_the_table() -> None:
+    assert table() in PAGE.read_text()
