@@ -105,14 +105,14 @@ hooks: $(TEST_READY)  ## check every commit before it is created (pre-commit)
 	$(IN_VENV) pre-commit install
 
 bench: $(TEST_READY)  ## the benchmarks of this machine: some minutes
-	$(IN_VENV) python benchmarks/startup.py
-	$(IN_VENV) python benchmarks/all_reduce.py
-	$(IN_VENV) python benchmarks/step_time.py
-	$(IN_VENV) python benchmarks/memory.py
-	$(IN_VENV) python benchmarks/waiting.py
+	$(IN_VENV) python -m benchmarks.startup
+	$(IN_VENV) python -m benchmarks.all_reduce
+	$(IN_VENV) python -m benchmarks.step_time
+	$(IN_VENV) python -m benchmarks.memory
+	$(IN_VENV) python -m benchmarks.waiting
 
 bench-gpu: $(GPU_READY)  ## the benchmark of arrays on GPUs: some minutes
-	$(IN_GPU_VENV) python benchmarks/gpu_collectives.py
+	$(IN_GPU_VENV) python -m benchmarks.gpu_collectives
 
 tune: $(TEST_READY) .venv-mpich/.ready  ## measure new tables for algorithm="auto": an hour on an idle machine
 	sh scripts/tune.sh $(CURDIR)/.venv $(CURDIR)/.venv-mpich

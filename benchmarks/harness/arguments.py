@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from harness.result import RESULTS
+from benchmarks.harness.result import RESULTS
 
 
 def parser(description: str | None, repeats: int) -> argparse.ArgumentParser:

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import Popen
 
-from harness.control_groups import together
-from harness.launch import finish, start, tuned
-from harness.namespaces import NAMESPACES, run
+from benchmarks.harness.control_groups import together
+from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.namespaces import NAMESPACES, run
 
 # Of a link, as tc writes them, each with its bucket: about as much as it carries in 2 ms. With 256 kB at 100 Mbit/s,
 # as much as in 20 ms, short messages left at once, and a step took half the time that such a link allows.

@@ -31,7 +31,7 @@ def enter_namespaces() -> None:
     # Who is killed takes the next one along: this process, then unshare, then the first process of the namespace.
     kill = ["setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--kill-child", "--pid", "--mount-proc"]
     environment = {**os.environ, INSIDE: "1", "TMPDIR": TEMPORARY}
-    inside = subprocess.Popen([*kill, *NAMESPACES, sys.executable, *sys.argv], env=environment)
+    inside = subprocess.Popen([*kill, *NAMESPACES, sys.executable, *sys.orig_argv[1:]], env=environment)
     while True:
         try:
             raise SystemExit(inside.wait())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from harness.summary import Row, Spread
+from benchmarks.harness.summary import Row, Spread
 
 Table = Sequence[Sequence[str]]  # the header first; every line as long as the header
 Columns = Mapping[str, Callable[[Row], str]]  # title -> what is computed from a row

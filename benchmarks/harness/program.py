@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from harness.launch import PYTHON
-from harness.measure import in_turns
-from harness.samples import Sample, read_samples
+from benchmarks.harness.launch import PYTHON
+from benchmarks.harness.measure import in_turns
+from benchmarks.harness.samples import Sample, read_samples
 
 
 @dataclass(frozen=True)

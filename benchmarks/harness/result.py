@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from harness.machine import describe_machine
-from harness.page import Columns, aligned, overview, page, tabulate
-from harness.samples import Sample, append_samples, read_samples, write_samples
-from harness.summary import Comparisons, summarise
+from benchmarks.harness.machine import describe_machine
+from benchmarks.harness.page import Columns, aligned, overview, page, tabulate
+from benchmarks.harness.samples import Sample, append_samples, read_samples, write_samples
+from benchmarks.harness.summary import Comparisons, summarise
 
 RESULTS = Path(__file__).parents[1] / "results"
 

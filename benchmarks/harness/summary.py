@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from statistics import median, quantiles
 
-from harness.samples import Case, Sample
+from benchmarks.harness.samples import Case, Sample
 
 # Title -> (contender -> those that it is compared with). Of several baselines the one with the lowest median in the
 # case is taken. Who is left out has no ratio.

@@ -27,7 +27,7 @@ from hpctrain.schedules.simulate import Timeline, peak_activations, simulation_o
 HIDDEN_SHARE = 0.5
 """Fraction of the last backward pass in which gradients can be sent: the first are complete only after a while.
 
-From one case, a GPT on four hosts with 1 Gbit/s that shared two cores (`benchmarks/README.md`, GPT steps).
+From one case, a GPT on four hosts with 1 Gbit/s that shared two cores (`benchmarks/hosts_step_time/`).
 """
 
 _MODEL_ERROR = 0.025
@@ -36,7 +36,7 @@ _LEFT_OUT = 0.975, 1.22
 """Factor for the ends of intervals of expected times, because ranks also wait for each other, and share caches.
 
 Chosen such that 52 of 56 steps of an MLP and a GPT were inside: on 2 and 4 ranks of 2 cores, on one node and on hosts
-with 1 Gbit/s (`benchmarks/choice.py`, 2026-12-24).
+with 1 Gbit/s (`benchmarks/choice/`).
 """
 
 Bounds = tuple[float, float]

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from hpctrain import Group
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "without_gpu"))  # `import cupy` finds the stand-in
-sys.path.append(str(Path(__file__).parents[2] / "benchmarks"))
+sys.path.append(str(Path(__file__).parents[2]))  # for `benchmarks`
 
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
@@ -149,8 +149,8 @@ def group(world: World) -> Group:
 
 @pytest.fixture(scope="session")
 def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """For the jobs of `compositions_rank`: samples of 6 positions, which 4 ranks do not divide."""
-    from compositions_rank import write_text
+    """For the jobs of `benchmarks.compositions`: samples of 6 positions, which 4 ranks do not divide."""
+    from benchmarks.compositions.rank import write_text
 
     path = tmp_path_factory.mktemp("text") / "text"
     write_text(path)

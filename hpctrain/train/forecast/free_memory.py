@@ -14,7 +14,7 @@ from hpctrain.job.settings import Job
 _COUNTED_SHARE = 0.8
 """Fraction of memory for weights, gradients, optimizer state and activations.
 
-Gradients of single layers, messages and memory kept by the allocator need the rest: `benchmarks/sharded_memory.py`
+Gradients of single layers, messages and memory kept by the allocator need the rest: `benchmarks/sharded_memory/`
 measures how much.
 """
 

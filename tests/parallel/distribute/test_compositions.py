@@ -8,8 +8,8 @@ from itertools import groupby
 from pathlib import Path
 
 import pytest
-from compositions_rank import STATES, Cell, Trained, cells, compare, train
 
+from benchmarks.compositions.rank import STATES, Cell, Trained, cells, compare, train
 from hpctrain.launch.world import World
 
 ROUNDING = 1e-10  # float64, through the quotients of AdamW
@@ -40,7 +40,7 @@ def test_every_mesh_trains_as_one_process(world: World, text: Path, serial: Trai
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("state", STATES)
 def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trained, state: str) -> None:
-    """`python benchmarks/compositions.py` shows them, also those of more ranks."""
+    """`python -m benchmarks.compositions` shows them, also those of more ranks."""
     for cell in cells(world.group.size):
         if cell.state == state:
             assert compare(world, text, serial, cell) < ROUNDING, cell

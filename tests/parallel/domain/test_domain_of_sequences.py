@@ -6,9 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from compositions_rank import train
 from support.short_run import train as run
 
+from benchmarks.compositions.rank import train
 from hpctrain.launch.world import World
 
 ROUNDING = 1e-10  # float64, through the quotients of AdamW

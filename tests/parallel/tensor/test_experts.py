@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from compositions_rank import train
 from support.short_run import train as run
 
 import hpctrain
+from benchmarks.compositions.rank import train
 from hpctrain.errors import NonFiniteLossError, SettingsError
 from hpctrain.launch.world import World
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[3] / "benchmarks"))
+sys.path.append(str(Path(__file__).parents[3]))  # for `benchmarks`
 
-from harness.hosts import hosts
-from harness.namespaces import enter_namespaces
+from benchmarks.harness.hosts import hosts
+from benchmarks.harness.namespaces import enter_namespaces
 
 SECONDS = 200.0  # what takes longer hangs
 

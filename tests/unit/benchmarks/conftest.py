@@ -1,8 +1,8 @@
-"""Benchmarks are programs: they import each other from the folder that they lie in."""
+"""`benchmarks` is not installed: it is imported from the repository."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[3] / "benchmarks"))
+sys.path.append(str(Path(__file__).parents[3]))  # for `benchmarks`

@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 
 import pytest
-from harness.arguments import positive_numbers, some_of
-from harness.sizes import bytes_of, float32_sizes, size_of
 from hypothesis import given
 from hypothesis import strategies as st
+
+from benchmarks.harness.arguments import positive_numbers, some_of
+from benchmarks.harness.sizes import bytes_of, float32_sizes, size_of
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from all_reduce import algbw, busbw
-from harness.summary import Row, Spread
-from hosts_all_reduce import bound, of_bound
+
+from benchmarks.all_reduce.__main__ import algbw, busbw
+from benchmarks.harness.summary import Row, Spread
+from benchmarks.hosts_all_reduce.__main__ import bound, of_bound
 
 
 def row(ranks: int, size: str, seconds: float, **ratios: float) -> Row:

@@ -1,7 +1,8 @@
 """How choice.py grades `auto`: against the best way, in the same turns."""
 
 import pytest
-from choice import _off
+
+from benchmarks.choice.__main__ import _off
 
 
 def runs(taken, seconds, asked=None, first_turn=1):

@@ -2,7 +2,7 @@
 
 import json
 
-from job_runs import Curve, read_run
+from benchmarks.sending_less.job_runs import Curve, read_run
 
 SUMMARY = {
     "step_seconds": {"median": 0.01, "p90": 0.02},

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from harness.known_sum import fill, is_sum
+
+from benchmarks.harness.known_sum import fill, is_sum
 
 LENGTHS = [1, 2, 1008, 1009, 1010, 5000]
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from harness.page import aligned, digits, markdown, overview, page, tabulate
-from harness.summary import Row, Spread
+
+from benchmarks.harness.page import aligned, digits, markdown, overview, page, tabulate
+from benchmarks.harness.summary import Row, Spread
 
 ROWS = [
     Row({"ranks": 8}, "alone", Spread(0.1234, 0.1, 1.5), {}, ""),

@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-import peers
 import pytest
+
+from benchmarks.harness import peers
 
 
 def install(folder: Path) -> Path:

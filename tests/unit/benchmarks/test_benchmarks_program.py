@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from harness.program import Program, launch_in_turns
-from harness.samples import Sample, append_samples
+from benchmarks.harness.program import Program, launch_in_turns
+from benchmarks.harness.samples import Sample, append_samples
 
 CASE = {"ranks": 2}
 

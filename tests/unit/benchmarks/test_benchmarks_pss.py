@@ -7,7 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from harness.pss import Mapping, mappings, share, total
+
+from benchmarks.harness.pss import Mapping, mappings, share, total
 
 SMAPS = """\
 1000-3000 rw-p 00000000 00:00 0

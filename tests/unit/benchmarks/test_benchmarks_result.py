@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from harness import result
-from harness.result import Report, publish
-from harness.samples import Sample, read_samples
+
+from benchmarks.harness import result
+from benchmarks.harness.result import Report, publish
+from benchmarks.harness.samples import Sample, read_samples
 
 REPORT = Report("made_up", "How long?", "ms", {"times a": {"b": ["a"]}}, ["a", "b"], environment={"peer x": "X 1.0"})
 

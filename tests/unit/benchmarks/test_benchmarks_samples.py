@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from harness.measure import in_turns
-from harness.samples import Sample, append_samples, read_samples, write_samples
+from benchmarks.harness.measure import in_turns
+from benchmarks.harness.samples import Sample, append_samples, read_samples, write_samples
 
 SAMPLES = [Sample({"model": "gpt", "ranks": 8}, "ddp", 3, 0.1234567890123), Sample({"ranks": 1}, "alone", 0, 2.0)]
 

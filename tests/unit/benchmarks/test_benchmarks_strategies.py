@@ -4,11 +4,11 @@ from dataclasses import replace
 from typing import get_args
 
 import pytest
-from strategies import CASES, OTHERS
-from strategies_launch import ONE_NODE
-from strategies_report import BEGIN, END, Cell, Ratio, fill_in
-from strategies_runs import Run, best_factors
 
+from benchmarks.strategies.__main__ import CASES, OTHERS
+from benchmarks.strategies.launch import ONE_NODE
+from benchmarks.strategies.report import BEGIN, END, Cell, Ratio, fill_in
+from benchmarks.strategies.runs import Run, best_factors
 from hpctrain.job.settings import Parallel
 
 LOSSES = [3.0, 2.0, 1.0]

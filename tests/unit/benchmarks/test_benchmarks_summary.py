@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from harness.samples import Sample
-from harness.summary import Row, Spread, summarise
 from hypothesis import given
 from hypothesis import strategies as st
+
+from benchmarks.harness.samples import Sample
+from benchmarks.harness.summary import Row, Spread, summarise
 
 CASE = {"model": "cnn", "ranks": 2}
 

@@ -1,0 +1,95 @@
+"""One rank of `choice`, which starts it through mpirun: trains each job in every way, in turns, for some steps."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.launch.world import World, join
+
+AUTO = "auto"
+TURNS_OF_AUTO = 3
+
+
+def main() -> None:
+    """Train, and append a line for each run to the file, on rank 0."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--jobs", type=json.loads, required=True, help="settings by name")
+    parser.add_argument("--ways", type=json.loads, required=True, help="names of strategies and meshes")
+    parser.add_argument("--case", type=json.loads, required=True, help="what all lines have in common")
+    parser.add_argument("--repeats", type=int, required=True)
+    parser.add_argument("--folder", type=Path, required=True, help="for run directories")
+    parser.add_argument("--out", type=Path, required=True)
+    asked = parser.parse_args()
+    world = join(threads=1)
+    keep_freed_memory()
+    for job, settings in asked.jobs.items():
+        for run in _in_turns(world, settings, asked.ways, asked.repeats, asked.folder / "run"):
+            if world.group.rank == 0:
+                with asked.out.open("a") as out:
+                    out.write(json.dumps({"job": job, **asked.case, **run}) + "\n")
+
+
+def _in_turns(
+    world: World, job: Sequence[str], ways: Sequence[str], repeats: int, run_dir: Path
+) -> Iterator[dict[str, Any]]:
+    """The runs of one job. All ranks.
+
+    Close ways need many runs to be told apart, and slow ones take most of the time. So after n turns a way only goes on
+    if its median is at most 1 + 1 / n times the shortest, or if `auto` has taken it.
+    """
+    seconds: defaultdict[str, list[float]] = defaultdict(list)
+    taken = set()
+    for turn in range(1, repeats + 1):
+        for way in (*ways, AUTO) if turn <= TURNS_OF_AUTO else ways:
+            run = _train(world, [*job, *_settings(way)], run_dir)
+            seconds[run["taken"]].append(run["seconds"])
+            taken |= {run["taken"]} if way == AUTO else set()
+            yield {"turn": turn, "asked": way, **run}
+        longest = (1 + 1 / turn) * min(map(median, seconds.values()))
+        ways = [way for way, its in seconds.items() if way in taken or median(its) <= longest]
+        if len(ways) == 1 and turn >= TURNS_OF_AUTO:
+            return
+
+
+def _settings(way: str) -> list[str]:
+    """The inverse of `_name`."""
+    settings = [f"parallel.{its}" if "=" in its else f"parallel.strategy={its}" for its in way.split()]
+    return [*settings, "parallel.order=[tensor]"] if "tensor" in way else settings  # also between nodes
+
+
+def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:
+    """What one run has taken and measured. All ranks."""
+    from hpctrain.job.load import load_job
+    from hpctrain.train.run import Session, run_job
+
+    session, found = Session(load_job(None, [*settings, f"run.dir={run_dir}"]), world), {}
+    run_job(session)
+    if world.group.rank == 0:
+        summary = json.loads((run_dir / "summary.json").read_text())
+        found = {"taken": _name(session.job.parallel), "seconds": summary["step_seconds"]["median"]}
+        found["forecast"] = summary["forecast"]
+        shutil.rmtree(run_dir)
+    return world.group.comm.gather_objects(found)[0]
+
+
+def _name(parallel: Any) -> str:
+    """What a run has done, in the words of `choice.WAYS`."""
+    defaults = type(parallel)()
+    keys = [
+        key
+        for key in ("shard", "pipeline", "schedule", "domain", "tensor")
+        if getattr(parallel, key) != getattr(defaults, key)
+    ]
+    return " ".join(f"{key}={getattr(parallel, key)}" for key in keys) or str(parallel.strategy)
+
+
+if __name__ == "__main__":
+    main()

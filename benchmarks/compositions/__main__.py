@@ -1,0 +1,107 @@
+"""Which meshes of ranks train as one process does, with which schedule and which state sharded? All are tried.
+
+Writes docs/howto/compositions.md. Ranks share cores here: it takes minutes, and says nothing of speed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime
+from itertools import groupby
+from math import prod
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from benchmarks.compositions.rank import AXES, LAYERS, STATES, STEPS, read_cells
+from benchmarks.compositions.rank import cells as cells_of
+from benchmarks.harness.arguments import positive_numbers
+from benchmarks.harness.launch import finish, start, tuned
+
+PAGE = Path(__file__).parents[2] / "docs" / "howto" / "compositions.md"
+LONGEST_SECONDS = 3600.0  # of one world: what takes longer hangs
+TEXT = """\
+# Tested meshes
+
+A small GPT with {layers} layers, in float64 with dropout, AdamW and gradient clipping, trains {steps} steps on each
+mesh of data, pipeline and tensor, with each schedule and each way to store weights and state. Meshes with domain are
+tested on up to 4 ranks, with one schedule. Each cell shows the largest relative difference of all losses, gradient
+norms and weights from one process with the same batches. Combinations that are not supported are refused before the
+first step, with an alternative.
+
+`python -m benchmarks.compositions` created this page on {date}: {num_cells} cells, of which {num_refused} are refused;
+the largest difference is {largest:.0e}.
+"""
+
+
+def main() -> None:
+    """Start a world of each size, and write the page."""
+    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    made.add_argument("--ranks", type=positive_numbers, default="1,2,4,6,8", help="world sizes")
+    made.add_argument("--out", type=Path, default=PAGE, help="the page")
+    made.add_argument("--results", type=Path, help="a file, of JSON lines; what it has is not tried again")
+    asked = made.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        results = asked.results or Path(folder) / "cells.jsonl"
+        cells = [cell for ranks in asked.ranks for cell in tried(ranks, results)]
+    asked.out.write_text(page(cells), encoding="utf-8")
+    print(f"written: {asked.out}")
+
+
+def tried(ranks: int, results: Path) -> list[dict[str, Any]]:
+    """All cells of so many ranks, with what came of each; those that `results` lacks are trained, and added to it."""
+    print(f"training on {ranks} ranks", flush=True)
+    script = str(Path(__file__).with_name("rank.py"))
+    if not read_cells(results).keys() >= {*cells_of(ranks)}:
+        finish(start([script, "--out", str(results)], ranks, tuned(ranks) | {"OMP_NUM_THREADS": "1"}), LONGEST_SECONDS)
+    found = read_cells(results)
+    return [{**asdict(cell), **found[cell]} for cell in cells_of(ranks)]
+
+
+def page(cells: Sequence[Mapping[str, Any]]) -> str:
+    """The text, a table for each number of ranks, and the reasons of what is refused."""
+    refusals = list(dict.fromkeys(_reason(cell) for cell in cells if "refusal" in cell))
+    parts = [
+        TEXT.format(
+            layers=LAYERS,
+            steps=STEPS,
+            date=datetime.now(UTC).date().isoformat(),
+            num_cells=len(cells),
+            num_refused=sum("refusal" in cell for cell in cells),
+            largest=max(cell.get("difference", 0.0) for cell in cells),
+        )
+    ]
+    for ranks, its in groupby(cells, lambda cell: prod(cell[axis] for axis in AXES)):
+        parts.append(f"\n## {ranks} rank{'s' * (ranks > 1)}\n\n" + "\n".join(_table(list(its), refusals)) + "\n")
+    if refusals:
+        reasons = "\n".join(f"{number}. {text}" for number, text in enumerate(refusals, 1))
+        parts.append(f"\n## Why some are refused\n\n{reasons}\n")
+    return "".join(parts)
+
+
+def _reason(cell: Mapping[str, Any]) -> str:
+    """Without the settings that are refused: the cell has them."""
+    return str(cell["refusal"]).rpartition("do not go together: ")[2]
+
+
+def _table(cells: Sequence[Mapping[str, Any]], refusals: Sequence[str]) -> Iterator[str]:
+    """A row for each mesh and schedule."""
+    yield f"| mesh | schedule | {' | '.join(STATES)} |"
+    yield f"| --- | --- {'| --- ' * len(STATES)}|"
+    for (schedule, *degrees), row in groupby(cells, itemgetter("schedule", *AXES)):
+        axes = zip(AXES, degrees, strict=True)
+        mesh = " x ".join(f"{axis}({degree})" for axis, degree in axes if degree > 1) or "one rank"
+        yield f"| {mesh} | {schedule} | {' | '.join(_shown(cell, refusals) for cell in row)} |"
+
+
+def _shown(cell: Mapping[str, Any], refusals: Sequence[str]) -> str:
+    if "refusal" in cell:
+        return f"refused ({refusals.index(_reason(cell)) + 1})"
+    return f"{cell['difference']:.0e}" if cell["difference"] else "0"
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""How long does a checkpoint take that ranks write together, beside one that a single rank writes?
+
+The state of 25.2 M float32 weights that Adam trains (302 MB), which ranks hold in equal parts, as with
+`parallel.shard=parameters`: each writes its own (together). Or one rank holds and writes all of it, while the others
+wait (alone). Into a directory on the disk, and into one in memory, where no disk keeps processors waiting, as with a
+parallel file system that is faster than one rank.
+
+Seconds until the checkpoint is whole and in its place, on the slowest rank. Both take turns in the same processes, and
+ratios are taken inside a turn.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.harness.arguments import parser, positive_numbers
+from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.result import Report, publish
+from benchmarks.harness.samples import Sample, read_samples
+
+PLACES: Mapping[str, str | None] = {"disk": None, "memory": "/dev/shm"}
+LONGEST_SECONDS = 600.0  # of one world: what takes longer hangs
+
+
+def main() -> None:
+    """Start a world of each size, and publish what its ranks measured."""
+    made = parser(__doc__, repeats=7)
+    made.add_argument("--ranks", type=positive_numbers, default="2,4", help="world sizes, comma-separated")
+    asked = made.parse_args()
+    comparisons = {"times alone": {"together": ["alone"]}}
+    report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together"))
+    publish(measure(asked.ranks, asked.repeats), report, asked.results, asked.add)
+
+
+def measure(worlds: Sequence[int], repeats: int) -> Iterator[Sample]:
+    """All samples."""
+    for place, parent in PLACES.items():
+        for ranks in worlds:
+            with tempfile.TemporaryDirectory(dir=parent) as folder:
+                script, out = str(Path(__file__).with_name("rank.py")), Path(folder) / "samples.jsonl"
+                finish(start([script, folder, str(repeats)], ranks, tuned(ranks)), LONGEST_SECONDS)
+                for sample in read_samples(out):
+                    yield replace(sample, case={"place": place, **sample.case})
+
+
+if __name__ == "__main__":
+    main()
