@@ -31,7 +31,7 @@ from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.layout.blocks import block
-from hpctrain.models.blocks import build_stage
+from hpctrain.nn.blocks import build_stage
 from hpctrain.optim.build import build_torch_optimizer
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.train.engines.build_engine import open_blocks

@@ -15,7 +15,6 @@ import numpy as np
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
-from hpctrain.models.blocks import Blocks, Stage
 from hpctrain.models.built_in.autoencoder import autoencoder
 from hpctrain.models.built_in.cnn import cnn
 from hpctrain.models.built_in.gan import gan
@@ -26,16 +25,17 @@ from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
 from hpctrain.models.domain_parallel import split_field
 from hpctrain.models.initial_weights import draw_parts, gpt2_initial_weights, initial_weights
-from hpctrain.models.layer_spec import LayerSpec, LayerSpecs
-from hpctrain.models.layers.interface import Library
 from hpctrain.models.model_size import ModelSize, SizeCheck, count_weights, size_of_layers
 from hpctrain.models.sequence_parallel import split_positions
 from hpctrain.models.tensor_parallel import classes_of, parts_of, split_layers
-from hpctrain.models.without_communication import Axes, Note, without_communication
+from hpctrain.nn.blocks import Blocks, Stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.layer_interface import Library
+from hpctrain.nn.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.without_communication import Axes, Note, without_communication
 
 if TYPE_CHECKING:
     import torch
@@ -241,10 +241,10 @@ def own_module(
     """
     import torch
 
-    from hpctrain.models.layers.torch_dropout import replace_dropout
-    from hpctrain.models.layers.torch_transformer import mark_tables
     from hpctrain.models.own_model.factory import call_factory
     from hpctrain.models.own_model.torch_deferred_init import stand_in
+    from hpctrain.nn.torch_dropout import replace_dropout
+    from hpctrain.nn.torch_transformer import mark_tables
 
     torch_dtype = getattr(torch, dtype)
     model = call_factory(

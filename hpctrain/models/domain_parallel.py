@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.layout.slabs import WHOLE, DomainPart, slabs
-from hpctrain.models.layer_spec import LayerSpec
+from hpctrain.nn.layer_spec import LayerSpec
 
 Rows = Sequence[range]
 """The rows of a field on each rank."""

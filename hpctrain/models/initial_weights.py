@@ -10,7 +10,7 @@ import numpy as np
 from hpctrain.arrays.keyed_random import generator
 from hpctrain.arrays.parts import read_part
 from hpctrain.layout.parts import Parts, whole_shape
-from hpctrain.models.layers.interface import Draw
+from hpctrain.nn.layer_interface import Draw
 
 Shapes = Mapping[str, tuple[int, ...]]
 

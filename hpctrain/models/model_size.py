@@ -8,10 +8,10 @@ from math import prod
 from types import SimpleNamespace
 from typing import Any
 
-from hpctrain.models.layer_spec import LayerSpec
 from hpctrain.models.layers.nn_layers import NnLayers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis, num_places
+from hpctrain.nn.layer_spec import LayerSpec
 from hpctrain.nn.tensor_axis import TensorAxis
 
 Shape = tuple[int, ...]

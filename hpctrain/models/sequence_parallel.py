@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
-from hpctrain.models.layer_spec import LayerSpec
+from hpctrain.nn.layer_spec import LayerSpec
 
 
 def split_positions(specs: Sequence[LayerSpec], input_shape: tuple[int, ...], size: int, rank: int) -> list[LayerSpec]:

@@ -23,8 +23,8 @@ from math import gcd
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.models.layer_spec import LayerSpec
 from hpctrain.nn.experts import ExpertAxis, shapes_of_perceptrons
+from hpctrain.nn.layer_spec import LayerSpec
 
 Activation = Part | None
 """This rank's part of the features of an activation; None: all of them."""

@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.models.layers.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 
 if TYPE_CHECKING:
     from hpctrain.models.torch_weight_gradients import WeightGradients, WeightHalf

@@ -23,7 +23,7 @@ import torch
 from torch.autograd.function import once_differentiable
 
 from hpctrain.errors import ModelError
-from hpctrain.models.layers.torch_matmul import Linear, add_matmul, linear, linear_backward
+from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""

@@ -1,7 +1,7 @@
 """Dropout whose masks depend on the sample, not on the rank that computes it.
 
 A mask depends only on (seed, layer, epoch, sample, element), so a run is the same for any number of ranks, and the same
-as with `hpctrain.models.layers.torch_dropout`. Srivastava et al. 2014, "Dropout: a simple way to prevent neural
+as with `hpctrain.nn.torch_dropout`. Srivastava et al. 2014, "Dropout: a simple way to prevent neural
 networks from overfitting"; kept activations are scaled by 1 / (1 - p) in training, so predictions need no scaling.
 """
 

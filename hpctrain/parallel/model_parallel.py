@@ -15,8 +15,8 @@ from hpctrain.errors import SettingsError
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.blocks import Blocks
 from hpctrain.models.placements import LayerPlacement, as_placements, by_layer, own_placements
+from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -79,8 +79,8 @@ def share_layers(
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
     layers: Any
     if is_torch(model):
-        from hpctrain.models.layers.torch_split_linear import torch_axis
         from hpctrain.models.own_model.torch_deferred_init import standing_in, without_memory
+        from hpctrain.nn.torch_operator import torch_axis
         from hpctrain.parallel.tensor.torch_placed import PlacedLayers
         from hpctrain.parallel.tensor.torch_placement_check import check
         from hpctrain.parallel.tensor.torch_placement_findings import PlacementFindings

@@ -26,7 +26,7 @@ from hpctrain.launch.world import World
 from hpctrain.layout.parts import Parts
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.slabs import DomainPart
-from hpctrain.models.blocks import build_stage
+from hpctrain.nn.blocks import build_stage
 from hpctrain.parallel.agreement import agree, describe
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import domain_axis, expert_axis, tensor_axis

@@ -277,7 +277,7 @@ def _generator(module: Any, engine: str) -> Callable[[np.ndarray, int], np.ndarr
 
     import torch
 
-    from hpctrain.models.layers import torch_dropout
+    from hpctrain.nn import torch_dropout
 
     def draw_by_torch(classes: np.ndarray, seed: int) -> np.ndarray:
         torch_dropout.key_dropout(generator, seed, np.arange(len(classes)))

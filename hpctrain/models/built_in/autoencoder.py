@@ -6,7 +6,7 @@ from math import prod
 from typing import TYPE_CHECKING
 
 from hpctrain.models.built_in.mlp import fully_connected
-from hpctrain.models.layers.interface import Layer, Layers
+from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

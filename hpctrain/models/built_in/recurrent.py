@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.models.layers.interface import Layer, Layers
+from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

@@ -6,11 +6,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.blocks import Stage
-from hpctrain.models.layers.interface import Draw
 from hpctrain.nn.activation import GELU, ReLU
 from hpctrain.nn.adversarial import Adversarial
 from hpctrain.nn.attention import CausalAttention
+from hpctrain.nn.blocks import Stage
 from hpctrain.nn.conv import Conv2d
 from hpctrain.nn.domain_attention import DomainAttention, OwnHeads
 from hpctrain.nn.domain_axis import DomainAxis
@@ -19,6 +18,7 @@ from hpctrain.nn.dropout import Dropout, MaskingNoise, Noise
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
 from hpctrain.nn.experts import ExpertAxis, Experts
 from hpctrain.nn.image_norm import ImageNorm, image_mean
+from hpctrain.nn.layer_interface import Draw
 from hpctrain.nn.layer_norm import LayerNorm, SequenceNorm
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import ArrayModule, Module

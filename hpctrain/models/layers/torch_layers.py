@@ -9,19 +9,25 @@ from contextlib import AbstractContextManager
 import torch
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.blocks import Stage
-from hpctrain.models.layers.interface import Draw
-from hpctrain.models.layers.torch_adversarial import Adversarial
 from hpctrain.models.layers.torch_domain_layers import DomainAttention, DomainConv2d, DomainFlatten, ImageNorm
-from hpctrain.models.layers.torch_dropout import KeyedDropout, MaskingNoise, Noise
-from hpctrain.models.layers.torch_experts import Experts
-from hpctrain.models.layers.torch_matmul import Linear
-from hpctrain.models.layers.torch_recurrent import LSTM, RNN, ImageToSequence, LastPosition
-from hpctrain.models.layers.torch_skip_init import WithoutInitialValues
 from hpctrain.models.layers.torch_split_classes import SplitEmbedding
 from hpctrain.models.layers.torch_split_conv import SplitConv2d
-from hpctrain.models.layers.torch_split_linear import SplitLinear, torch_axis
-from hpctrain.models.layers.torch_transformer import (
+from hpctrain.models.layers.torch_split_linear import SplitLinear
+from hpctrain.nn.blocks import Stage
+from hpctrain.nn.domain_attention import OwnHeads
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.image_norm import image_mean
+from hpctrain.nn.layer_interface import Draw
+from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_adversarial import Adversarial
+from hpctrain.nn.torch_dropout import KeyedDropout, MaskingNoise, Noise
+from hpctrain.nn.torch_experts import Experts
+from hpctrain.nn.torch_matmul import Linear
+from hpctrain.nn.torch_operator import torch_axis
+from hpctrain.nn.torch_recurrent import LSTM, RNN, ImageToSequence, LastPosition
+from hpctrain.nn.torch_skip_init import WithoutInitialValues
+from hpctrain.nn.torch_transformer import (
     GELU,
     Beside,
     CausalAttention,
@@ -30,12 +36,7 @@ from hpctrain.models.layers.torch_transformer import (
     SequenceNorm,
     SideBySide,
 )
-from hpctrain.models.layers.torch_tree import TreeLSTM
-from hpctrain.nn.domain_attention import OwnHeads
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.image_norm import image_mean
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_tree import TreeLSTM
 
 
 class TorchLayers:

@@ -14,9 +14,9 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_split_linear import apply_operator
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_operator import apply_operator
 
 
 class SplitEmbedding(torch.nn.Embedding):

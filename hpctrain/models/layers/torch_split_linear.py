@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -11,16 +11,9 @@ import torch
 from torch.autograd.function import once_differentiable
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_matmul import linear, matmul
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-
-
-def torch_axis(axis: TensorAxis) -> TensorAxis:
-    """The same ranks, for torch layers: autograd may still need a summed array, so the sum is not computed in place."""
-    if start := axis.start_sum:
-        return replace(axis, sum=lambda x: start(x)())
-    return replace(axis, sum=lambda x: axis.sum(x.clone(memory_format=torch.contiguous_format)))
-
+from hpctrain.nn.torch_matmul import linear, matmul
+from hpctrain.nn.torch_operator import apply_operator
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
 
@@ -150,24 +143,3 @@ class _Product(torch.autograd.Function):
             x = ctx.before.forward(x)
             of_weight = matmul(rows.T, x.reshape(-1, x.shape[-1]))
         return of_input and of_input(), of_weight, None
-
-
-class _Operated(torch.autograd.Function):
-    """An operator and its transpose."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, operator: Operator) -> torch.Tensor:
-        ctx.operator = operator
-        result: torch.Tensor = operator.forward(x.detach())
-        return result
-
-    @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return ctx.operator.backward(gradient), None
-
-
-def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
-    """Apply `operator` to an activation, and its transpose to the gradient in the backward pass."""
-    if operator == Operator():
-        return x
-    return _Operated.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]

@@ -24,7 +24,6 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
-from hpctrain.models.layers.torch_dropout import key_dropout
 from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.models.own_model.torch_forward_chunk import ForwardChunk, LayerList, LayerStandIn, filled
 from hpctrain.models.own_model.torch_pytree import call_with, each_tensor, tensors_in
@@ -37,6 +36,7 @@ from hpctrain.models.own_model.torch_stage_checks import (
     refuse_random,
     tolerating_errors,
 )
+from hpctrain.nn.torch_dropout import key_dropout
 
 
 class ForwardBlocks(ModuleBlocks):

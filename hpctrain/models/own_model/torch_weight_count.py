@@ -18,8 +18,8 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
 from hpctrain.errors import MemoryShortage, is_out_of_memory
-from hpctrain.models.layers.torch_skip_init import WithoutInitialValues
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
+from hpctrain.nn.torch_skip_init import WithoutInitialValues
 
 M = TypeVar("M")
 

@@ -27,10 +27,10 @@ from hpctrain.models.own_model.torch_recorded_pass import (
     typical,
     widened,
 )
-from hpctrain.models.without_communication import without_communication
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_images import DividedInputs, SharedImages, compute_rows
 from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of

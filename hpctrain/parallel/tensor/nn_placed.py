@@ -20,12 +20,12 @@ from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.models.layer_spec import LayerSpec
 from hpctrain.models.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
 from hpctrain.models.tensor_parallel import Activation, gives
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.dropout import Dropout
+from hpctrain.nn.layer_spec import LayerSpec
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Residual, SideBySide

@@ -21,7 +21,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.models.layers.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.models.layers.torch_split_conv import share_channels
-from hpctrain.models.layers.torch_split_linear import Matrix, SplitLinear, apply_operator
+from hpctrain.models.layers.torch_split_linear import Matrix, SplitLinear
 from hpctrain.models.layers.torch_split_norm import num_features, share_features
 from hpctrain.models.own_model.torch_deferred_init import materialize
 from hpctrain.models.own_model.torch_pytree import tensors_in
@@ -39,6 +39,7 @@ from hpctrain.models.placements import (
 )
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.tensor.gradients import check_same_samples
 from hpctrain.parallel.tensor.torch_nested_layers import compute_padded
 from hpctrain.parallel.tensor.torch_placement_findings import (

@@ -13,16 +13,16 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.blocks import Stage
-from hpctrain.models.layers.torch_split_linear import torch_axis
 from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.models.own_model.torch_deferred_init import why_whole
 from hpctrain.models.placements import Column, own_placements
-from hpctrain.models.without_communication import Note, without_communication
+from hpctrain.nn.blocks import Stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_operator import torch_axis
+from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placement_check import check, copy_structure
 

@@ -25,7 +25,6 @@ from hpctrain.arrays.parts import take_part
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.models.layers.torch_split_linear import Matrix
 from hpctrain.models.layers.torch_split_norm import num_features
 from hpctrain.models.own_model.torch_pytree import call_with, tensors_in
@@ -43,6 +42,7 @@ from hpctrain.models.own_model.torch_recorded_pass import (
 from hpctrain.models.own_model.torch_snapshot import unchanged
 from hpctrain.models.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placement_findings import Cuts, PlacementFindings
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError

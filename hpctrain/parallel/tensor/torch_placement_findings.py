@@ -16,8 +16,8 @@ from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
-from hpctrain.models.layers.torch_dropout import KeyedDropout
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_dropout import KeyedDropout
 
 Cuts = tuple[tuple[int, int] | None, ...]
 """For each call of a layer in a pass: the divided dim of its input, and its whole length; None: not divided."""

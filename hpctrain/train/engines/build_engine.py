@@ -17,9 +17,9 @@ from hpctrain.data.open import OpenedData
 from hpctrain.errors import EnvironmentProblem, ModelError, SettingsError
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.blocks import Blocks, Stage
 from hpctrain.models.build import built_in_size, nn_blocks, own_module, torch_blocks
 from hpctrain.models.model_size import SizeCheck
+from hpctrain.nn.blocks import Blocks, Stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis

@@ -22,7 +22,7 @@ from hpctrain.data.open import OpenedData
 from hpctrain.job.settings import Job
 from hpctrain.layout.layer_exchanges import LayerExchange
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.blocks import Blocks
+from hpctrain.nn.blocks import Blocks
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.precision import Precision
 from hpctrain.schedules.cut import BlockCost

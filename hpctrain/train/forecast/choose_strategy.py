@@ -16,8 +16,8 @@ from hpctrain.errors import MemoryShortage, ModelError, SettingsError
 from hpctrain.formatting import columns, duration, interval, percent, size
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.blocks import Blocks
 from hpctrain.models.model_size import SizeCheck
+from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.parallel_plan import Plan

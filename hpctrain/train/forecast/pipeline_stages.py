@@ -12,7 +12,7 @@ from hpctrain.data.open import OpenedData
 from hpctrain.formatting import duration, listed
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.blocks import Blocks
+from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.parallel_plan import Plan, micro_batches_of, schedule_of
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.placement import Placement

@@ -19,8 +19,8 @@ from hpctrain.data.order import num_batches
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
-from hpctrain.models.blocks import Blocks, build_stage
 from hpctrain.models.model_size import SizeCheck
+from hpctrain.nn.blocks import Blocks, build_stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis

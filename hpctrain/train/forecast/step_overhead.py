@@ -9,7 +9,7 @@ from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.collectives.group import Group
 from hpctrain.data.open import OpenedData
 from hpctrain.job.settings import Job
-from hpctrain.models.blocks import Blocks
+from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.schedules.cut import BlockCost

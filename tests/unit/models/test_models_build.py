@@ -13,7 +13,7 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.models.layers import torch_dropout
+from hpctrain.nn import torch_dropout
 from hpctrain.nn.dropout import key_dropout
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer

@@ -9,7 +9,7 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Model
 from hpctrain.models.build import build_torch
-from hpctrain.models.layers.torch_dropout import KeyedDropout
+from hpctrain.nn.torch_dropout import KeyedDropout
 
 SOURCE = """
 import torch

@@ -15,9 +15,9 @@ from hpctrain.layout.parts import Part, held_shape, whole_shape
 from hpctrain.models.build import build_nn, check_shape, nn_blocks
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.unet import unet
-from hpctrain.models.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.models.tensor_parallel import check, parts_of, split_layers
 from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.nn.tensor_axis import TensorAxis
 
 GPT = Model(kind="transformer", layers=2, width=24, heads=6)

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.models.layers.torch_transformer import GELU
 from hpctrain.nn.activation import GELU as NnGELU
 from hpctrain.nn.activation import ReLU, Sigmoid, Tanh
+from hpctrain.nn.torch_transformer import GELU
 
 
 def torch_gelu() -> torch.nn.Module:

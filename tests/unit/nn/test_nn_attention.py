@@ -8,8 +8,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.models.layers.torch_transformer import CausalAttention as TorchAttention
 from hpctrain.nn.attention import CausalAttention
+from hpctrain.nn.torch_transformer import CausalAttention as TorchAttention
 
 
 def naive_attention(x: np.ndarray, heads: int, kv_heads: int) -> np.ndarray:

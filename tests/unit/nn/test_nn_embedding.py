@@ -8,9 +8,9 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_transformer import Positions as TorchPositions
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_transformer import Positions as TorchPositions
 
 
 @pytest.mark.parametrize("shape", [(0, 4), (1, 1), (3, 50)])

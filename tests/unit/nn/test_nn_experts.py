@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.models.layers.torch_experts import Experts as TorchExperts
 from hpctrain.nn.experts import BALANCE, Experts
+from hpctrain.nn.torch_experts import Experts as TorchExperts
 
 
 def layer(capacity: float = 1.25) -> Experts:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from hpctrain.models.layers import torch_recurrent
+from hpctrain.nn import torch_recurrent
 from hpctrain.nn.recurrent import LSTM, RNN, Recurrent
 from hpctrain.nn.reshape import ImageToSequence, LastPosition
 

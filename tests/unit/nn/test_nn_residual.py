@@ -5,13 +5,13 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
-from hpctrain.models.layers.torch_transformer import Beside as TorchBeside
-from hpctrain.models.layers.torch_transformer import Residual as TorchResidual
 from hpctrain.nn.activation import Tanh
 from hpctrain.nn.conv import Conv2d
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.residual import Beside, Residual
 from hpctrain.nn.sequential import Sequential
+from hpctrain.nn.torch_transformer import Beside as TorchBeside
+from hpctrain.nn.torch_transformer import Residual as TorchResidual
 
 
 def branch() -> Residual:

@@ -6,8 +6,8 @@ import cupy
 import numpy as np
 import torch
 
-from hpctrain.models.layers.torch_tree import TreeLSTM as TorchTreeLSTM
 from hpctrain.nn.module import Module
+from hpctrain.nn.torch_tree import TreeLSTM as TorchTreeLSTM
 from hpctrain.nn.tree import TreeLSTM
 
 # Parents by position, and kinds: a tree of three levels, a chain, and a root alone.

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.models.without_communication import without_communication
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
 

@@ -15,10 +15,11 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.layers.torch_split_classes import SplitLogits
-from hpctrain.models.layers.torch_split_linear import SplitLinear, apply_operator
+from hpctrain.models.layers.torch_split_linear import SplitLinear
 from hpctrain.models.own_model.torch_deferred_init import materialize
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placed_blocks import PlacedBlocks
 from hpctrain.parallel.tensor.torch_placement_check import copy_structure

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 import numpy as np
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.blocks import Stage
+from hpctrain.nn.blocks import Stage
 
 Layer = TypeVar("Layer")
 Draw = Callable[[Mapping[str, tuple[int, ...]]], Iterator[tuple[str, np.ndarray]]]

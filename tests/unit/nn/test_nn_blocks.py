@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from hpctrain.job.settings import Model
-from hpctrain.models.blocks import Blocks
 from hpctrain.models.build import build_nn, build_torch, nn_blocks, torch_blocks
-from hpctrain.models.layers.torch_dropout import KeyedDropout
+from hpctrain.nn.blocks import Blocks
+from hpctrain.nn.torch_dropout import KeyedDropout
 
 MODELS = {
     "cnn": (Model(channels=[3, 4], hidden=[9, 7], dropout=0.3), (8, 8)),

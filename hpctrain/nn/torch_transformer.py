@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch.autograd.function import once_differentiable
 
-from hpctrain.models.layers.torch_split_linear import apply_operator
 from hpctrain.nn.activation import GELU_CUBIC, GELU_SLOPE
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_operator import apply_operator
 
 
 class Positions(torch.nn.Module):

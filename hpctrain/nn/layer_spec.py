@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from hpctrain.models.layers.interface import Layer, Layers
+from hpctrain.nn.layer_interface import Layer, Layers
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,8 +11,8 @@ import numpy as np
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.models.without_communication import Note
 from hpctrain.nn.loss import SplitClasses
+from hpctrain.nn.without_communication import Note
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.models.layers.torch_dropout import KeyedDropout, key_dropout, replace_dropout
 from hpctrain.nn import dropout as nn_dropout
+from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout, replace_dropout
 
 IDS = np.arange(100, 140)
 X = torch.ones(40, 3, 50)

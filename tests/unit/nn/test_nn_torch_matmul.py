@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from hpctrain.models.layers import torch_matmul
+from hpctrain.nn import torch_matmul
 
 
 @pytest.mark.parametrize("is_faster", [False, True])

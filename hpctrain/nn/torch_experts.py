@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 
-from hpctrain.models.layers.torch_split_linear import apply_operator
-from hpctrain.models.layers.torch_transformer import GELU
 from hpctrain.nn.experts import BALANCE, ExpertAxis, num_places, shapes_of_perceptrons
+from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.torch_transformer import GELU
 
 
 class Experts(torch.nn.Module):
