@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job as Job
     from hpctrain.launch.world import init as init
     from hpctrain.models.layers.torch_split_classes import cross_entropy as cross_entropy
-    from hpctrain.models.own_model.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.models.placements import classes as classes
     from hpctrain.models.placements import column as column
     from hpctrain.models.placements import divided as divided
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.torch_forward_backward import forward_backward as forward_backward
     from hpctrain.parallel.torch_forward_backward import replica as replica
     from hpctrain.parallel.uneven import uneven as uneven
+    from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.trained_model import load_model as load_model
     from hpctrain.version import __version__ as __version__
 
@@ -78,7 +78,7 @@ _HOMES = {
     "row": "hpctrain.models.placements",
     "split": "hpctrain.models.placements",
     "cross_entropy": "hpctrain.models.layers.torch_split_classes",
-    "deferred_init": "hpctrain.models.own_model.torch_deferred_init",
+    "deferred_init": "hpctrain.tracing.torch_deferred_init",
     "close": "hpctrain.parallel.distribute",
     "consensus": "hpctrain.parallel.distribute",
     "distribute": "hpctrain.parallel.distribute",

@@ -242,9 +242,9 @@ def own_module(
     import torch
 
     from hpctrain.models.own_model.factory import call_factory
-    from hpctrain.models.own_model.torch_deferred_init import stand_in
     from hpctrain.nn.torch_dropout import replace_dropout
     from hpctrain.nn.torch_transformer import mark_tables
+    from hpctrain.tracing.torch_deferred_init import stand_in
 
     torch_dtype = getattr(torch, dtype)
     model = call_factory(

@@ -154,7 +154,7 @@ def distribute(
         if mesh.axes["domain"] > 1 or not (placed or mesh.axes["pipeline"] > 1):
             _materialize(model)
         elif is_torch(model) and group.rank == 0:
-            from hpctrain.models.own_model.torch_deferred_init import why_whole
+            from hpctrain.tracing.torch_deferred_init import why_whole
 
             module: Any = model
             for note in why_whole(module):
@@ -263,7 +263,7 @@ def _refuse_settings_of_jobs(settings: Parallel, precision: str, model: Any) -> 
 def _materialize(model: Any) -> None:
     """Allocate all weights that `deferred_init` has left without memory."""
     if is_torch(model):
-        from hpctrain.models.own_model.torch_deferred_init import materialize
+        from hpctrain.tracing.torch_deferred_init import materialize
 
         materialize(model.parameters())
 
@@ -286,8 +286,8 @@ def _stage(
         raise ModelError(
             "in your own loop, only torch modules can be cut into stages: use parallel.pipeline=1, or a job file"
         )
-    from hpctrain.models.own_model.torch_deferred_init import standing_in, without_memory
     from hpctrain.parallel.pipeline.torch_stage import TorchStage, keep_own
+    from hpctrain.tracing.torch_deferred_init import standing_in, without_memory
 
     if layers:
         layers.check_stages()

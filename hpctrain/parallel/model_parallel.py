@@ -79,11 +79,11 @@ def share_layers(
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
     layers: Any
     if is_torch(model):
-        from hpctrain.models.own_model.torch_deferred_init import standing_in, without_memory
         from hpctrain.nn.torch_operator import torch_axis
         from hpctrain.parallel.tensor.torch_placed import PlacedLayers
         from hpctrain.parallel.tensor.torch_placement_check import check
         from hpctrain.parallel.tensor.torch_placement_findings import PlacementFindings
+        from hpctrain.tracing.torch_deferred_init import standing_in, without_memory
 
         def check_on_first() -> PlacementFindings | None:
             try:
@@ -127,9 +127,9 @@ def check_placements(
             "placements and example_inputs"
         )
     if is_torch(model):
-        from hpctrain.models.own_model.torch_deferred_init import standing_in
         from hpctrain.parallel.tensor.torch_placed import PlacedLayers
         from hpctrain.parallel.tensor.torch_placement_check import check
+        from hpctrain.tracing.torch_deferred_init import standing_in
 
         with standing_in(model):
             parts = PlacedLayers(model, placed, TensorAxis(0, tensor)).parts
@@ -182,7 +182,7 @@ def check_domain(model: Any, mesh: Mesh, example_inputs: Any) -> None:
             raise SettingsError(
                 f"{asked} and {axis}={mesh.axes[axis]} cannot be combined in your own loop: use one of them"
             )
-    from hpctrain.models.own_model.torch_pytree import tensors_in
+    from hpctrain.tracing.torch_pytree import tensors_in
 
     first = next(tensors_in(example_inputs), None)
     if first is None or first.dim() < 2 or len(first) < 2:

@@ -21,7 +21,6 @@ import torch
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.blocks import blocks
-from hpctrain.models.own_model.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.models.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.domain.torch_images import SharedImages
@@ -33,6 +32,7 @@ from hpctrain.parallel.tensor.gradients import check_same_samples
 from hpctrain.parallel.tensor.torch_placed import checksum
 from hpctrain.parallel.trainable import SharedLayers
 from hpctrain.parallel.uneven import EvenSteps
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 
 def forward_backward(model: torch.nn.Module, loss_fn: Loss, inputs: Any, targets: Any) -> float:

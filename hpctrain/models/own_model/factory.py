@@ -42,8 +42,8 @@ def call_factory(
     """
     import torch
 
-    from hpctrain.models.own_model.torch_deferred_init import deferred_init
     from hpctrain.models.own_model.torch_weight_count import checked_model
+    from hpctrain.tracing.torch_deferred_init import deferred_init
 
     factory = _find(settings.factory)
     arguments = _arguments(factory, settings, {"input_shape": input_shape, "num_outputs": num_outputs})

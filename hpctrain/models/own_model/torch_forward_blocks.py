@@ -26,8 +26,6 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.models.own_model.torch_forward_chunk import ForwardChunk, LayerList, LayerStandIn, filled
-from hpctrain.models.own_model.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.models.own_model.torch_snapshot import unchanged
 from hpctrain.models.own_model.torch_stage_checks import (
     are_alike,
     check_alone,
@@ -37,6 +35,8 @@ from hpctrain.models.own_model.torch_stage_checks import (
     tolerating_errors,
 )
 from hpctrain.nn.torch_dropout import key_dropout
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.tracing.torch_snapshot import unchanged
 
 
 class ForwardBlocks(ModuleBlocks):

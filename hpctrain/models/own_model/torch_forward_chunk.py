@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 
 @dataclass(frozen=True)

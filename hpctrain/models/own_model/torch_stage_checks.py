@@ -16,9 +16,9 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
-from hpctrain.models.own_model.torch_pytree import tensors_in
-from hpctrain.models.own_model.torch_snapshot import unchanged
 from hpctrain.nn.torch_dropout import key_dropout
+from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.tracing.torch_snapshot import unchanged
 
 
 def refuse_unkeyed(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]) -> None:

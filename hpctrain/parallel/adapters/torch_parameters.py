@@ -12,7 +12,7 @@ import torch
 
 from hpctrain.arrays.library import dtype_name, library_of
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_deferred_init import random_numbers
+from hpctrain.tracing.torch_deferred_init import random_numbers
 
 if TYPE_CHECKING:
     from hpctrain.parallel.parallel_plan import Plan

@@ -9,9 +9,9 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.collectives.group import Group
-from hpctrain.models.own_model.torch_pytree import each_tensor
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
+from hpctrain.tracing.torch_pytree import each_tensor
 
 
 def kept_dtypes(model: torch.nn.Module, precision: Precision) -> dict[torch.Tensor, torch.dtype]:

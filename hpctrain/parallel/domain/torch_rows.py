@@ -33,8 +33,8 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_pytree import each_tensor, tensors_in
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 _OF_ELEMENTS = {
     *("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "remainder", "pow", "maximum", "minimum", "lerp"),

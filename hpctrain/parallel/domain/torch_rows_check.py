@@ -16,8 +16,15 @@ import torch
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.own_model.torch_pytree import call_with, tensors_in
-from hpctrain.models.own_model.torch_recorded_pass import (
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.without_communication import without_communication
+from hpctrain.parallel.domain.torch_functions import HANDLERS
+from hpctrain.parallel.domain.torch_images import DividedInputs, SharedImages, compute_rows
+from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
+from hpctrain.tracing.torch_pytree import call_with, tensors_in
+from hpctrain.tracing.torch_recorded_pass import (
     RecordedPass,
     condensed,
     in_64_bits,
@@ -27,13 +34,6 @@ from hpctrain.models.own_model.torch_recorded_pass import (
     typical,
     widened,
 )
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.without_communication import without_communication
-from hpctrain.parallel.domain.torch_functions import HANDLERS
-from hpctrain.parallel.domain.torch_images import DividedInputs, SharedImages, compute_rows
-from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
 
 
 class _Refusal(Exception):

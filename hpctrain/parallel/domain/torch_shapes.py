@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from hpctrain.models.own_model.torch_pytree import each_tensor, tensors_in
 from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode, rows_of
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 
 def shape(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, dim: int | None = None) -> Any:

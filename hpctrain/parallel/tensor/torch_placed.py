@@ -23,9 +23,6 @@ from hpctrain.models.layers.torch_split_classes import SplitEmbedding, SplitLogi
 from hpctrain.models.layers.torch_split_conv import share_channels
 from hpctrain.models.layers.torch_split_linear import Matrix, SplitLinear
 from hpctrain.models.layers.torch_split_norm import num_features, share_features
-from hpctrain.models.own_model.torch_deferred_init import materialize
-from hpctrain.models.own_model.torch_pytree import tensors_in
-from hpctrain.models.own_model.torch_recorded_pass import is_stand_in
 from hpctrain.models.placements import (
     Column,
     Divided,
@@ -51,6 +48,9 @@ from hpctrain.parallel.tensor.torch_placement_findings import (
     set_random_state,
     share_dropout,
 )
+from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.tracing.torch_recorded_pass import is_stand_in
 
 _UNDIVIDED_ATTENTION = (
     'placements: "{0}" is a torch.nn.MultiheadAttention, which ranks cannot divide, because its function uses all '

@@ -27,8 +27,14 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
 from hpctrain.models.layers.torch_split_linear import Matrix
 from hpctrain.models.layers.torch_split_norm import num_features
-from hpctrain.models.own_model.torch_pytree import call_with, tensors_in
-from hpctrain.models.own_model.torch_recorded_pass import (
+from hpctrain.models.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
+from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+from hpctrain.parallel.tensor.torch_placement_findings import Cuts, PlacementFindings
+from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
+from hpctrain.tracing.torch_pytree import call_with, tensors_in
+from hpctrain.tracing.torch_recorded_pass import (
     LayerCall,
     RecordedPass,
     condensed,
@@ -39,13 +45,7 @@ from hpctrain.models.own_model.torch_recorded_pass import (
     typical,
     widened,
 )
-from hpctrain.models.own_model.torch_snapshot import unchanged
-from hpctrain.models.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
-from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
-from hpctrain.parallel.tensor.torch_placed import PlacedLayers
-from hpctrain.parallel.tensor.torch_placement_findings import Cuts, PlacementFindings
-from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
+from hpctrain.tracing.torch_snapshot import unchanged
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
 

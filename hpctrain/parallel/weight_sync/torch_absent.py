@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_pytree import tensors_in
+from hpctrain.tracing.torch_pytree import tensors_in
 
 _KNOWN = {
     "__len__",

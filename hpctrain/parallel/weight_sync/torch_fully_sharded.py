@@ -37,12 +37,12 @@ from hpctrain.comm.background import Task
 from hpctrain.comm.communicator import Steps
 from hpctrain.errors import ModelError
 from hpctrain.layout.segments import segments
-from hpctrain.models.own_model.torch_pytree import tensors_in
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage, take_over_changes
 from hpctrain.parallel.weight_partition import DisjointPartition
 from hpctrain.parallel.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.weight_sync.torch_absent import AbsentParameter, free, materialize
 from hpctrain.parallel.weight_sync.weight_sync import WeightsOnDemand
+from hpctrain.tracing.torch_pytree import tensors_in
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):

@@ -14,10 +14,10 @@ from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.models.layers.torch_split_classes import split_cross_entropy
 from hpctrain.models.own_model.torch_outputs import check_outputs
-from hpctrain.models.own_model.torch_snapshot import BufferSnapshot
 from hpctrain.models.torch_passes import TorchChunks, TorchPass
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.torch_experts import Experts
+from hpctrain.tracing.torch_snapshot import BufferSnapshot
 
 Loss = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, ...]]
 """From outputs and targets to the sum of each metric over the samples, as tensors with one number; the loss is first.

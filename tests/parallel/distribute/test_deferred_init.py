@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 import hpctrain
 from hpctrain import Group, ModelError, column, row
-from hpctrain.models.own_model import torch_init_recorder
+from hpctrain.tracing import torch_init_recorder
 
 summed = partial(cross_entropy, reduction="sum")
 INPUTS, TARGETS = torch.from_numpy(np.random.default_rng(5).normal(size=(24, 6))), torch.arange(24) % 6

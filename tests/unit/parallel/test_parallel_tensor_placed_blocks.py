@@ -9,7 +9,7 @@ PROGRAM = """
 import resource, numpy, torch
 from hpctrain import column, row
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.own_model.torch_deferred_init import deferred_init, stand_in
+from hpctrain.tracing.torch_deferred_init import deferred_init, stand_in
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.tensor.torch_placed_blocks import PlacedBlocks
 

@@ -14,8 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.arrays.library import library_of
 from hpctrain.errors import ModelError, is_out_of_memory
-from hpctrain.models.own_model.torch_pytree import each_tensor, tensors_in
-from hpctrain.models.own_model.torch_snapshot import unchanged
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.tracing.torch_snapshot import unchanged
 
 
 @dataclass

@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_pytree import each_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 _SMALL_BYTES = 64 * 1024  # tensors up to this size are ordinary ones
 # size of the last used large tensors that stay in memory, because most are used again soon

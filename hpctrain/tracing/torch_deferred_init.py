@@ -17,7 +17,7 @@ import torch
 
 from hpctrain.arrays.freed_memory import only_new_objects, returning_freed_memory
 from hpctrain.formatting import size
-from hpctrain.models.own_model.torch_init_recorder import RECORDER, AsOnCPU, Recorder, exchange
+from hpctrain.tracing.torch_init_recorder import RECORDER, AsOnCPU, Recorder, exchange
 
 M = TypeVar("M", bound=torch.nn.Module)
 
