@@ -34,18 +34,18 @@ if TYPE_CHECKING:
     from hpctrain.job.load import load_job as load_job
     from hpctrain.job.settings import Job as Job
     from hpctrain.launch.world import init as init
-    from hpctrain.models.layers.torch_split_classes import cross_entropy as cross_entropy
-    from hpctrain.models.placements import classes as classes
-    from hpctrain.models.placements import column as column
-    from hpctrain.models.placements import divided as divided
-    from hpctrain.models.placements import replicated as replicated
-    from hpctrain.models.placements import row as row
-    from hpctrain.models.placements import split as split
     from hpctrain.parallel.distribute import close as close
     from hpctrain.parallel.distribute import consensus as consensus
     from hpctrain.parallel.distribute import distribute as distribute
     from hpctrain.parallel.model_parallel import check_placements as check_placements
     from hpctrain.parallel.parallel_plan import Plan as Plan
+    from hpctrain.parallel.tensor.placements import classes as classes
+    from hpctrain.parallel.tensor.placements import column as column
+    from hpctrain.parallel.tensor.placements import divided as divided
+    from hpctrain.parallel.tensor.placements import replicated as replicated
+    from hpctrain.parallel.tensor.placements import row as row
+    from hpctrain.parallel.tensor.placements import split as split
+    from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.torch_forward_backward import forward_backward as forward_backward
     from hpctrain.parallel.torch_forward_backward import replica as replica
     from hpctrain.parallel.uneven import uneven as uneven
@@ -71,13 +71,13 @@ _HOMES = {
     "load_job": "hpctrain.job.load",
     "Job": "hpctrain.job.settings",
     "init": "hpctrain.launch.world",
-    "classes": "hpctrain.models.placements",
-    "column": "hpctrain.models.placements",
-    "divided": "hpctrain.models.placements",
-    "replicated": "hpctrain.models.placements",
-    "row": "hpctrain.models.placements",
-    "split": "hpctrain.models.placements",
-    "cross_entropy": "hpctrain.models.layers.torch_split_classes",
+    "classes": "hpctrain.parallel.tensor.placements",
+    "column": "hpctrain.parallel.tensor.placements",
+    "divided": "hpctrain.parallel.tensor.placements",
+    "replicated": "hpctrain.parallel.tensor.placements",
+    "row": "hpctrain.parallel.tensor.placements",
+    "split": "hpctrain.parallel.tensor.placements",
+    "cross_entropy": "hpctrain.parallel.tensor.torch_split_classes",
     "deferred_init": "hpctrain.tracing.torch_deferred_init",
     "close": "hpctrain.parallel.distribute",
     "consensus": "hpctrain.parallel.distribute",

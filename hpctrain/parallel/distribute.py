@@ -17,7 +17,6 @@ from hpctrain.job.settings import Parallel
 from hpctrain.launch.world import init
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.memory import is_torch
@@ -39,6 +38,7 @@ from hpctrain.parallel.registry import (
     register_cut,
     unregister,
 )
+from hpctrain.parallel.tensor.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.trainable import one_or_more
 
 M = TypeVar("M")

@@ -15,12 +15,12 @@ from hpctrain.errors import SettingsError
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.placements import LayerPlacement, as_placements, by_layer, own_placements
 from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.memory import is_torch, why_not_sharded
+from hpctrain.parallel.tensor.placements import LayerPlacement, as_placements, by_layer, own_placements
 
 
 def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:

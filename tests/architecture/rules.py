@@ -31,7 +31,7 @@ MAY_IMPORT = {
     "optim": {"layout", "arrays"},
     "compress": {"layout", "arrays"},
     "data": {"layout", "arrays"},
-    "models": {"layout", "arrays", "nn", "tracing"},
+    "models": {"layout", "arrays", "nn", "tracing", "parallel"},
     "checkpoint": {"layout", "comm"},
     "resilience": {"layout", "comm"},
     "run_dir": {"job"},

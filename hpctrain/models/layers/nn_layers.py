@@ -27,10 +27,10 @@ from hpctrain.nn.recurrent import LSTM, RNN
 from hpctrain.nn.reshape import Flatten, ImageToSequence, LastPosition, Reshape
 from hpctrain.nn.residual import Beside, Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
-from hpctrain.nn.split_conv import SplitConv2d
-from hpctrain.nn.split_linear import SplitLinear
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.tree import TreeLSTM
+from hpctrain.parallel.tensor.nn_split_conv import SplitConv2d
+from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
 
 
 class NnLayers:

@@ -10,9 +10,6 @@ import torch
 
 from hpctrain.layout.parts import Part
 from hpctrain.models.layers.torch_domain_layers import DomainAttention, DomainConv2d, DomainFlatten, ImageNorm
-from hpctrain.models.layers.torch_split_classes import SplitEmbedding
-from hpctrain.models.layers.torch_split_conv import SplitConv2d
-from hpctrain.models.layers.torch_split_linear import SplitLinear
 from hpctrain.nn.blocks import Stage
 from hpctrain.nn.domain_attention import OwnHeads
 from hpctrain.nn.domain_axis import DomainAxis
@@ -37,6 +34,9 @@ from hpctrain.nn.torch_transformer import (
     SideBySide,
 )
 from hpctrain.nn.torch_tree import TreeLSTM
+from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
+from hpctrain.parallel.tensor.torch_split_conv import SplitConv2d
+from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 
 
 class TorchLayers:

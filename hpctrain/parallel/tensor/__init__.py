@@ -1,1 +1,1 @@
-"""Tensor parallelism for users' models: each rank has a part of the layers."""
+"""Tensor parallelism: each rank has a part of the layers. Placements, their rules and checks, and the split layers."""

@@ -20,8 +20,6 @@ from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.models.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
-from hpctrain.models.tensor_parallel import Activation, gives
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.dropout import Dropout
@@ -30,9 +28,11 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
-from hpctrain.nn.split_linear import SplitLinear
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.tensor.gradients import check_same_samples
+from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+from hpctrain.parallel.tensor.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
+from hpctrain.parallel.tensor.spec_rules import Activation, gives
 
 Change = Callable[[], object]
 

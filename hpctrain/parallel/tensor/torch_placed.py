@@ -19,11 +19,11 @@ from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
-from hpctrain.models.layers.torch_split_classes import SplitEmbedding, SplitLogits
-from hpctrain.models.layers.torch_split_conv import share_channels
-from hpctrain.models.layers.torch_split_linear import Matrix, SplitLinear
-from hpctrain.models.layers.torch_split_norm import num_features, share_features
-from hpctrain.models.placements import (
+from hpctrain.nn.loss import SplitClasses
+from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.tensor.gradients import check_same_samples
+from hpctrain.parallel.tensor.placements import (
     Column,
     Divided,
     LayerPlacement,
@@ -34,10 +34,6 @@ from hpctrain.models.placements import (
     parameter_parts,
     parts_of_linear,
 )
-from hpctrain.nn.loss import SplitClasses
-from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.tensor.gradients import check_same_samples
 from hpctrain.parallel.tensor.torch_nested_layers import compute_padded
 from hpctrain.parallel.tensor.torch_placement_findings import (
     Cuts,
@@ -48,6 +44,10 @@ from hpctrain.parallel.tensor.torch_placement_findings import (
     set_random_state,
     share_dropout,
 )
+from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
+from hpctrain.parallel.tensor.torch_split_conv import share_channels
+from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear
+from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.tracing.torch_pytree import tensors_in
 from hpctrain.tracing.torch_recorded_pass import is_stand_in

@@ -25,14 +25,14 @@ from hpctrain.arrays.parts import take_part
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_split_linear import Matrix
-from hpctrain.models.layers.torch_split_norm import num_features
-from hpctrain.models.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placement_findings import Cuts, PlacementFindings
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
+from hpctrain.parallel.tensor.torch_split_linear import Matrix
+from hpctrain.parallel.tensor.torch_split_norm import num_features
 from hpctrain.tracing.torch_pytree import call_with, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (
     LayerCall,

@@ -14,8 +14,6 @@ from hpctrain import check_placements, classes, column, cross_entropy, deferred_
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.layout.blocks import block
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.layers.torch_split_classes import SplitLogits
-from hpctrain.models.layers.torch_split_linear import SplitLinear
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
@@ -23,6 +21,8 @@ from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placed_blocks import PlacedBlocks
 from hpctrain.parallel.tensor.torch_placement_check import copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks
+from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 from hpctrain.tracing.torch_deferred_init import materialize
 
 HEADS, HEAD = 6, 4

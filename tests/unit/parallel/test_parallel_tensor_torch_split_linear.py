@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_split_classes import SplitEmbedding
-from hpctrain.models.layers.torch_split_linear import SplitLinear
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
+from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 
 
 @pytest.mark.parametrize("autocast", [False, True])

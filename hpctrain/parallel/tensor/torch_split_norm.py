@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
-from hpctrain.models.layers.torch_split_linear import CONVOLUTIONS
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.tensor.torch_split_linear import CONVOLUTIONS
 
 
 def num_features(layer: torch.nn.Module) -> int:

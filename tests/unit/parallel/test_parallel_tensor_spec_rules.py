@@ -15,10 +15,10 @@ from hpctrain.layout.parts import Part, held_shape, whole_shape
 from hpctrain.models.build import build_nn, check_shape, nn_blocks
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.unet import unet
-from hpctrain.models.tensor_parallel import check, parts_of, split_layers
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.tensor.spec_rules import check, parts_of, split_layers
 
 GPT = Model(kind="transformer", layers=2, width=24, heads=6)
 SIZES: dict[str, Any] = {"input_shape": (5,), "num_outputs": 11, "seed": 3, "dtype": "float64"}

@@ -1,4 +1,4 @@
-"""`hpctrain.nn.split_conv`, in torch. Imported only if torch is used."""
+"""`hpctrain.parallel.tensor.nn_split_conv`, in torch. Imported only if torch is used."""
 
 from __future__ import annotations
 

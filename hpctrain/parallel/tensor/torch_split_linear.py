@@ -1,4 +1,4 @@
-"""`hpctrain.nn.split_linear`, in torch. Imported only if torch is used."""
+"""`hpctrain.parallel.tensor.nn_split_linear`, in torch. Imported only if torch is used."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class SplitLinear(torch.nn.Linear):
     _is_transposed = False
 
     def __init__(self, axis: TensorAxis, inputs: Part, outputs: Part, *, gathers: bool, dtype: torch.dtype) -> None:
-        """See `hpctrain.nn.split_linear`; weights are on the device "meta"."""
+        """See `hpctrain.parallel.tensor.nn_split_linear`; weights are on the device "meta"."""
         super().__init__(inputs.size, outputs.size, bias=False, device="meta", dtype=dtype)
         num_biases = outputs.length if gathers else outputs.size
         self.bias = torch.nn.Parameter(torch.empty(num_biases, device="meta", dtype=dtype))
