@@ -23,7 +23,6 @@ from hpctrain.models.built_in.recurrent import lstm, rnn
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
-from hpctrain.models.domain_parallel import split_field
 from hpctrain.models.initial_weights import draw_parts, gpt2_initial_weights, initial_weights
 from hpctrain.models.model_size import ModelSize, SizeCheck, count_weights, size_of_layers
 from hpctrain.nn.blocks import Blocks, Stage
@@ -34,6 +33,7 @@ from hpctrain.nn.layer_spec import LayerSpec, LayerSpecs
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import Axes, Note, without_communication
+from hpctrain.parallel.domain.spec_rules import split_field
 from hpctrain.parallel.tensor.sequence_rules import split_positions
 from hpctrain.parallel.tensor.spec_rules import classes_of, parts_of, split_layers
 

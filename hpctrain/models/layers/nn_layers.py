@@ -11,9 +11,7 @@ from hpctrain.nn.adversarial import Adversarial
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.blocks import Stage
 from hpctrain.nn.conv import Conv2d
-from hpctrain.nn.domain_attention import DomainAttention, OwnHeads
 from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.domain_layers import DomainConv2d, DomainFlatten
 from hpctrain.nn.dropout import Dropout, MaskingNoise, Noise
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
 from hpctrain.nn.experts import ExpertAxis, Experts
@@ -29,6 +27,8 @@ from hpctrain.nn.residual import Beside, Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.tree import TreeLSTM
+from hpctrain.parallel.domain.nn_attention import DomainAttention, OwnHeads
+from hpctrain.parallel.domain.nn_layers import DomainConv2d, DomainFlatten
 from hpctrain.parallel.tensor.nn_split_conv import SplitConv2d
 from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
 

@@ -9,9 +9,7 @@ from contextlib import AbstractContextManager
 import torch
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_domain_layers import DomainAttention, DomainConv2d, DomainFlatten, ImageNorm
 from hpctrain.nn.blocks import Stage
-from hpctrain.nn.domain_attention import OwnHeads
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.image_norm import image_mean
@@ -34,6 +32,8 @@ from hpctrain.nn.torch_transformer import (
     SideBySide,
 )
 from hpctrain.nn.torch_tree import TreeLSTM
+from hpctrain.parallel.domain.nn_attention import OwnHeads
+from hpctrain.parallel.domain.torch_layers import DomainAttention, DomainConv2d, DomainFlatten, ImageNorm
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
 from hpctrain.parallel.tensor.torch_split_conv import SplitConv2d
 from hpctrain.parallel.tensor.torch_split_linear import SplitLinear

@@ -1,1 +1,1 @@
-"""Domain parallelism for users' torch modules: each rank computes some rows of every image."""
+"""Domain parallelism: each rank computes some rows of every image, or some positions of every sequence."""

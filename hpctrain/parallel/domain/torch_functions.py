@@ -14,7 +14,7 @@ import torch
 from torch.nn import functional
 
 from hpctrain.errors import ModelError
-from hpctrain.models.layers.torch_domain_layers import normalise, row_convolution
+from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
 from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode
 from hpctrain.parallel.domain.torch_sequences import OF_SEQUENCES
 from hpctrain.parallel.domain.torch_shapes import OF_SHAPES, mean

@@ -18,12 +18,12 @@ import torch
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import DomainPart, slabs
-from hpctrain.models.layers.torch_domain_layers import to_samples
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
+from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
 from hpctrain.parallel.tensor.torch_placed import agree_on
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in

@@ -9,8 +9,8 @@ import torch
 from torch.nn import functional
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.domain_attention import OwnHeads, heads_of_ranks
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.nn_attention import OwnHeads, heads_of_ranks
 from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode, rows_of
 
 

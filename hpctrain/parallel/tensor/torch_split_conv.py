@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from hpctrain.layout.parts import Part
-from hpctrain.models.layers.torch_domain_layers import DomainConv2d
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.torch_layers import DomainConv2d
 
 
 class SplitConv2d(DomainConv2d):

@@ -7,7 +7,7 @@ from itertools import chain
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.nn.domain_attention import heads_of_ranks
+from hpctrain.parallel.domain.nn_attention import heads_of_ranks
 
 
 @given(st.integers(1, 6), st.integers(1, 6), st.data())

@@ -1,4 +1,4 @@
-"""`hpctrain.nn.domain_layers` and `domain_attention`, in torch. Imported only if torch is used."""
+"""`hpctrain.parallel.domain.nn_layers` and `domain_attention`, in torch. Imported only if torch is used."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch.autograd.function import once_differentiable
 
-from hpctrain.nn.domain_attention import OwnHeads
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.image_norm import gradient_before, normalised
 from hpctrain.nn.layer_norm import EPS
 from hpctrain.nn.tensor_axis import Change
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.nn.torch_transformer import CausalAttention
+from hpctrain.parallel.domain.nn_attention import OwnHeads
 
 
 class DomainConv2d(torch.nn.Conv2d):
