@@ -210,7 +210,7 @@ def torch_blocks(
     import torch
 
     if settings.factory:
-        from hpctrain.models.own_model.torch_blocks import ModuleBlocks
+        from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 
         sizes: dict[str, Any] = {"input_shape": input_shape, "num_outputs": num_outputs, "seed": seed, "dtype": dtype}
         return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages, size_check=size_check))

@@ -21,11 +21,11 @@ import torch
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.blocks import blocks
-from hpctrain.models.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.domain.torch_images import SharedImages
-from hpctrain.parallel.micro_batches import MicroBatches
 from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.pipeline.executor import MicroBatches
+from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.tensor.gradients import check_same_samples

@@ -10,13 +10,13 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
-from hpctrain.models.own_model.torch_forward_blocks import ForwardBlocks
-from hpctrain.models.own_model.torch_forward_chunk import ForwardChunk
-from hpctrain.models.own_model.torch_stage_checks import refuse_mixing
-from hpctrain.models.torch_weight_gradients import WeightGradients
 from hpctrain.nn.blocks import check_trained
 from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
+from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.schedules.schedule import Schedule
 from hpctrain.tracing.torch_pytree import tensors_in

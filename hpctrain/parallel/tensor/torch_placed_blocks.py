@@ -13,7 +13,6 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.nn.blocks import Stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
@@ -21,6 +20,7 @@ from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.tensor.placements import Column, own_placements
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 from hpctrain.parallel.tensor.torch_placement_check import check, copy_structure

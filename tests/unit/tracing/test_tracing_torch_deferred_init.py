@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.parallel.adapters.torch_parameters import check_optimizer
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.tracing.torch_deferred_init import deferred_init, materialize, stand_in, why_whole
 
 WIDTH = 130  # a matrix of so many rows and columns is a large tensor

@@ -18,10 +18,10 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, median_seconds

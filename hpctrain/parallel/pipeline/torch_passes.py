@@ -15,7 +15,7 @@ from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 
 if TYPE_CHECKING:
-    from hpctrain.models.torch_weight_gradients import WeightGradients, WeightHalf
+    from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, WeightHalf
 
 
 @dataclass
@@ -128,7 +128,7 @@ class TorchChunks:
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """From now on large layers, with halves all layers, compute the gradients of their weights themselves."""
-        from hpctrain.models.torch_weight_gradients import WeightGradients
+        from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 
         if num_passes > 1 or in_halves:
             self._weight_gradients = WeightGradients(self.model, in_halves)

@@ -18,7 +18,10 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.own_model.torch_stage_checks import (
+from hpctrain.nn.blocks import Stage
+from hpctrain.nn.torch_dropout import key_dropout
+from hpctrain.nn.without_communication import Note
+from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
     forked_random,
@@ -28,9 +31,6 @@ from hpctrain.models.own_model.torch_stage_checks import (
     refuse_unkeyed,
     tolerating_errors,
 )
-from hpctrain.nn.blocks import Stage
-from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.nn.without_communication import Note
 from hpctrain.tracing.torch_deferred_init import materialize, why_whole
 from hpctrain.tracing.torch_snapshot import unchanged
 

@@ -6,7 +6,7 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
-from hpctrain.models.torch_passes import TorchChunks
+from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 
 
 class Detached(torch.nn.Linear):

@@ -24,9 +24,10 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
-from hpctrain.models.own_model.torch_forward_chunk import ForwardChunk, LayerList, LayerStandIn, filled
-from hpctrain.models.own_model.torch_stage_checks import (
+from hpctrain.nn.torch_dropout import key_dropout
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList, LayerStandIn, filled
+from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
     forked_random,
@@ -34,7 +35,6 @@ from hpctrain.models.own_model.torch_stage_checks import (
     refuse_random,
     tolerating_errors,
 )
-from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
 

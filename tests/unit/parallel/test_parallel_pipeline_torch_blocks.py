@@ -13,9 +13,9 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
-from hpctrain.models.own_model.torch_blocks import ModuleBlocks
 from hpctrain.nn.blocks import Stage
 from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.schedules.cut import cut_evenly
 from hpctrain.train.engines.torch_engine import TorchEngine
 
