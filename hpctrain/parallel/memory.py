@@ -12,8 +12,8 @@ import numpy as np
 from hpctrain.arrays.library import gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segments, whole_pages
+from hpctrain.parallel.data.weight_partition import NodeSlices
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.parallel.weight_partition import NodeSlices
 
 
 def private(like: Any, length: int) -> Any:

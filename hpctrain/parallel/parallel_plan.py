@@ -20,15 +20,15 @@ from hpctrain.job.settings import Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts, num_holders
-from hpctrain.parallel.execution_mode import ExecutionMode, Synchronous
-from hpctrain.parallel.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
+from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
+from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
+from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
+from hpctrain.parallel.data.weight_partition import WeightPartition
+from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
-from hpctrain.parallel.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
-from hpctrain.parallel.weight_partition import WeightPartition
-from hpctrain.parallel.weight_sync.weight_sync import WeightSync
 from hpctrain.schedules.gpipe_1f1b import accumulate
 from hpctrain.schedules.instructions import Backward, BackwardWeight, Instruction
 from hpctrain.schedules.kinds import SCHEDULES

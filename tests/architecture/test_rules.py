@@ -77,9 +77,9 @@ BAD = [
     (rules.a_world_of_one_is_no_special_case, "parallel.parallel_plan", "if 1 == world_size: pass"),
     (rules.a_world_of_one_is_no_special_case, "parallel.parallel_plan", "x = 2 if not local_size != 1 else 3"),
     (rules.the_loop_names_no_strategy, "train.step", "if plan.name == 'central': pass"),
-    (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.gradient_sync.ring import Ring"),
-    (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.weight_partition import NodeShards"),
-    (rules.a_librarys_model_names_no_strategy, ADAPTER, "from hpctrain.parallel.gradient_sync.ring import Ring"),
+    (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.data.gradient_sync.ring import Ring"),
+    (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.data.weight_partition import NodeShards"),
+    (rules.a_librarys_model_names_no_strategy, ADAPTER, "from hpctrain.parallel.data.gradient_sync.ring import Ring"),
     (
         rules.a_librarys_model_names_no_strategy,
         ADAPTER,
@@ -123,7 +123,7 @@ GOOD = [
     ("launch.environment", "import os\nos.environ['A'] = 'b'"),
     ("parallel.parallel_plan", "def f(group):\n    return len(group) > 1 and group.rank == 1 and group.size > 2"),
     ("train.step", "from hpctrain.parallel.parallel_plan import Plan\ndef f(group):\n    group.all_reduce(1)"),
-    (ADAPTER, "from hpctrain.parallel.weight_partition import WeightPartition\nx = WeightPartition"),
+    (ADAPTER, "from hpctrain.parallel.data.weight_partition import WeightPartition\nx = WeightPartition"),
     ("submit", "from hpctrain.parallel.parallel_plan import Plan"),
 ]
 

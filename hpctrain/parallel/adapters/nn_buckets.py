@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import Slot
 from hpctrain.nn.module import Parameter
-from hpctrain.parallel.gradient_sync.gradient_sync import TemporaryBuffers
+from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 
 
 class NnPlace(NamedTuple):

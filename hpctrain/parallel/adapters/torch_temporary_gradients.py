@@ -13,7 +13,7 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_gradient_errors import CHANGED
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
-from hpctrain.parallel.gradient_sync.gradient_sync import TemporaryBuffers
+from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 
 
 def before_nodes(nodes: Iterable[Any], method: Callable[[], None]) -> Sequence[Any]:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpctrain import Group
-from hpctrain.parallel.execution_mode import Asynchronous, SumChannel, Synchronous
+from hpctrain.parallel.data.execution_mode import Asynchronous, SumChannel, Synchronous
 
 NUM_METRICS, NUM_VOTES = 2, 3
 NOTHING = np.zeros(NUM_VOTES)

@@ -64,7 +64,7 @@ def test_shared_arrays_hold_no_files(group: Group, per: str) -> None:
 
 @pytest.mark.mpi(min_size=2)
 def test_buckets_between_nodes_share_the_memory_of_their_marks(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpctrain.parallel.gradient_sync.node_shared._MARKS", 2)
+    monkeypatch.setattr("hpctrain.parallel.data.gradient_sync.node_shared._MARKS", 2)
     nodes = Group(SeveralNodes(group.comm))
     model = torch.nn.ParameterList(torch.zeros(16) for _ in range(5))
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)

@@ -20,10 +20,10 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
+from hpctrain.parallel.data.parameter_server import shards
+from hpctrain.parallel.data.parameter_server.server import Server
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.parallel_plan import Plan
-from hpctrain.parallel.parameter_server import shards
-from hpctrain.parallel.parameter_server.server import Server
 
 pytestmark = pytest.mark.many_cases
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {

@@ -18,8 +18,8 @@ from hpctrain.layout.summation_tree import subtrees
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.adam import Adam
+from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.gradient_sync.reproducible import ReproducibleGradients
 from hpctrain.parallel.parallel_plan import Plan
 
 pytestmark = pytest.mark.many_cases

@@ -23,10 +23,10 @@ from hpctrain.models.build import build_nn, build_torch
 from hpctrain.models.torch_activation_checkpointing import recompute_activations
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
+from hpctrain.parallel.data.gradient_sync.reduce_scatter import BackwardReduceScatter
+from hpctrain.parallel.data.weight_partition import Shards
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.gradient_sync.reduce_scatter import BackwardReduceScatter
 from hpctrain.parallel.parallel_plan import Plan
-from hpctrain.parallel.weight_partition import Shards
 
 pytestmark = pytest.mark.many_cases
 

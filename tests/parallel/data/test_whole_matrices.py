@@ -11,7 +11,7 @@ from support.several_nodes import SeveralNodes
 
 from hpctrain import Group
 from hpctrain.layout.parts import Part, held_shape
-from hpctrain.parallel.weight_partition import NodeShards, NodeSlices, ReplicatedPartition, Shards
+from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices, ReplicatedPartition, Shards
 from hpctrain.parallel.whole_matrices import MatrixPlace, WholeMatrices
 
 SHAPES = {"a": (40, 30), "b": (7, 90), "c": (30, 40), "d": (3, 2), "without": (5, 5)}

@@ -97,7 +97,7 @@ def test_several_ranks_may_own_parts_of_a_page(
     nodes: Group, settings: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on a machine with pages of 64 KiB."""
-    monkeypatch.setattr("hpctrain.parallel.weight_partition._GRAIN_BYTES", 256)
+    monkeypatch.setattr("hpctrain.parallel.data.weight_partition._GRAIN_BYTES", 256)
     for change in (decay, shrink_a_row):
         test_a_change_that_all_ranks_make_counts_once(nodes, settings, change)
 

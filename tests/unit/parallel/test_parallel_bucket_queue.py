@@ -9,7 +9,7 @@ import pytest
 
 from hpctrain.comm.background import BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
-from hpctrain.parallel.gradient_sync.gradient_sync import BucketQueue
+from hpctrain.parallel.data.gradient_sync.gradient_sync import BucketQueue
 
 
 class Exchanges:

@@ -1,0 +1,112 @@
+"""All-reduce of gradients: every rank gets the mean, and updates all weights itself.
+
+Bytes sent per rank and step: 2 (p-1)/p of the gradients, with the ring or the library's best algorithm. Each of N nodes
+sends 2 (N-1)/N of the gradients to others.
+"""
+
+from __future__ import annotations
+
+from hpctrain.arrays.library import host_buffer
+from hpctrain.collectives.all_gather import all_gather_steps
+from hpctrain.collectives.all_reduce import choose
+from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives.group import Group
+from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
+from hpctrain.comm.communicator import Steps, run
+from hpctrain.comm.operation import Op
+from hpctrain.job.settings import Parallel
+from hpctrain.layout.segments import segments
+from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
+from hpctrain.parallel.data.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
+    NUM_CHANNELS,
+    POLL_SECONDS,
+    BucketQueue,
+    PrivateGradientBuffers,
+)
+from hpctrain.parallel.data.weight_partition import NodeSlices
+from hpctrain.parallel.trainable import Notes
+
+
+class AllReduceGradients(PrivateGradientBuffers):
+    """Implements `GradientSync`: one all-reduce for each gradient buffer, in the order in which backward fills them."""
+
+    def __init__(self, group: Group, algorithm: str) -> None:
+        super().__init__(group)
+        self._algorithm = algorithm
+        choose(algorithm, 0, group.nodes, group.thresholds)  # an unknown name is refused here, not in the first step
+
+    @property
+    def description(self) -> str:
+        """The algorithm, and for arrays on a GPU the path; in that case all ranks must call."""
+        path = self._group.describe_path(self._gradient_buffers[0]) if self._gradient_buffers else "host"
+        return f"all_reduce ({self._algorithm})" if path == "host" else f"all_reduce ({path})"
+
+    def finish(self, notes: Notes) -> None:
+        """Average every gradient buffer over all ranks."""
+        self._group.all_reduce(notes, Op.SUM)
+        for gradient_buffer in self._gradient_buffers:
+            self._group.all_reduce(gradient_buffer, Op.MEAN, self._algorithm)
+
+
+class BackwardAllReduce(PrivateGradientBuffers):
+    """Implements `GradientSync` for several nodes and buffers in host memory: they are averaged during backward.
+
+        node A  rank 0: a     rank 1: b       each rank sums its slice over the node ...
+                   │             │
+        node B  rank 2: a     rank 3: b       ... all-reduces it, by a ring, with the owners of that slice elsewhere,
+                                              and sends the mean to the others of its node
+
+    Gradient buffers are private, so the ranks of a node send messages too. 16-bit gradients are sent and summed in
+    float32, and the mean is rounded once.
+    """
+
+    overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
+
+    def __init__(self, group: Group) -> None:
+        super().__init__(group)
+        self._slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
+        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS, POLL_SECONDS)
+        self._channels = [(group.nodes.channel_on_node(), group.nodes.channel_across()) for _ in range(NUM_CHANNELS)]
+        self.description = "all_reduce (auto, during backward)"
+
+    def start(self, number: int) -> None:
+        """Add the buffer to the queue."""
+        self._queue.fill(number, len(self._gradient_buffers))
+
+    def finish(self, notes: Notes) -> None:
+        """Sum the notes while buffers are sent; start the remaining ones, and wait for all."""
+        self._group.all_reduce(notes, Op.SUM)
+        with self._group.traffic.timed():
+            self._queue.finish(len(self._gradient_buffers))
+
+    def _exchange(self, number: int, channel: int) -> Steps[None]:
+        """Average a buffer over all ranks, in place. In the background."""
+        on_node, across = self._channels[channel]
+        with host_buffer(self._gradient_buffers[number]) as buffer:
+            slices = [buffer[cut] for cut in self._slices.all_owned(buffer.size, buffer.itemsize)]
+            parts, mine = [segments(its) for its in slices], slices[on_node.rank]
+            yield from reduce_scatter_steps(on_node, parts, Op.SUM)
+            yield from ring_steps(across, mine, Op.SUM)
+            Op.MEAN.finish(mine, self._group.size)
+            yield from all_gather_steps(on_node, parts)
+
+
+class CompressedGradients(CompressedMean, PrivateGradientBuffers):
+    """Implements `GradientSync`: each rank gets the mean of the compressed gradients; the error is sent later.
+
+    Every rank decodes the same bytes in the same order, so replicas stay bitwise identical. Bytes sent: `wire_bytes` of
+    the compressor (`compress/`) for each bucket.
+    """
+
+    def __init__(self, group: Group, settings: Parallel, seed: int) -> None:
+        CompressedMean.__init__(self, GroupCollectives(group), settings, seed)
+        PrivateGradientBuffers.__init__(self, group)
+        self.description = f"all_reduce ({settings.compression})"
+
+    def finish(self, notes: Notes) -> None:
+        """Average every gradient buffer over all ranks."""
+        self._group.all_reduce(notes, Op.SUM)
+        for number, (gradient_buffer, places) in enumerate(zip(self._gradient_buffers, self._places, strict=True)):
+            run(self.mean(number, gradient_buffer, places))

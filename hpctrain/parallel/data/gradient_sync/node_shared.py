@@ -1,0 +1,217 @@
+"""Reduce-scatter in the shared memory of a node: each rank sums the slice that it owns, over all ranks.
+
+    rank 0's gradient buffer  [ a0 | b0 ]      rank 0: a = a0 + a1, and updates the weights of slice a
+    rank 1's gradient buffer  [ a1 | b1 ]      rank 1: b = b0 + b1, and updates the weights of slice b
+
+If the node has several NUMA domains, slices are first summed within each (`collectives/numa_domains.py`). With several
+nodes they are then exchanged between nodes, during backward, and may be compressed for this.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import numpy as np
+
+from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives.combine import combine, combine_steps, run_steps
+from hpctrain.collectives.group import Group
+from hpctrain.collectives.numa_domains import domain_sum_steps, sources_to_add
+from hpctrain.comm.background import Condition
+from hpctrain.comm.communicator import Steps
+from hpctrain.comm.fence import Fence
+from hpctrain.comm.operation import Op
+from hpctrain.formatting import count
+from hpctrain.job.settings import Parallel
+from hpctrain.parallel.data.averaging import BackgroundCollectives, CompressionErrors
+from hpctrain.parallel.data.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
+    NUM_CHANNELS,
+    POLL_SECONDS,
+    BucketQueue,
+    StatelessGradientSync,
+)
+from hpctrain.parallel.data.weight_partition import NodeSlices
+from hpctrain.parallel.memory import NodeMemory
+from hpctrain.parallel.trainable import Notes, Places
+
+T = TypeVar("T")
+
+_MARKS = 512  # number of buckets whose marks share one allocation, which takes at least a page for each rank
+
+
+class NodeSharedGradients(StatelessGradientSync):
+    """Implements `GradientSync` for ranks on a single node.
+
+    Sums are computed after backward, because all cores are busy until then.
+    """
+
+    def __init__(self, group: Group, slices: NodeSlices) -> None:
+        super().__init__(group)
+        self._slices = slices
+        self._memory = NodeMemory(group, slices)
+        # for each gradient buffer, the buffers of all ranks of the node
+        self._gradient_buffers: list[list[np.ndarray]] = []
+        self._notes: list[np.ndarray] = []
+        self.description = f"node_shared ({count(group.local_size, 'rank')}, one copy of the weights)"
+
+    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
+        """Allocates memory of this rank that the others of the node can read."""
+        mine, everybody = self._memory.per_rank(like, length)
+        self._gradient_buffers.append(everybody)
+        return mine
+
+    def finish(self, notes: Notes) -> None:
+        """Sum this rank's slices in place."""
+        with self._group.traffic.timed():
+            self._meet(notes)
+            for buffers in self._gradient_buffers:
+                self._sum(buffers, [buffers[self._group.local_rank]])
+
+    def finish_everywhere(self, notes: Notes) -> None:
+        """Sum this rank's slices, and write each into the gradient buffers of all ranks."""
+        with self._group.traffic.timed():
+            self._meet(notes)
+            for buffers in self._gradient_buffers:
+                self._sum(buffers, buffers)
+            self._group.nodes.barrier()
+
+    def add_owners(self, number: float) -> float:
+        """The sum over the ranks of the node, in rank order."""
+        return sum(self._group.node_comm.gather_objects(number))
+
+    def _meet(self, notes: Notes) -> None:
+        """Wait until the buffers of all ranks of the node are full, and summed within NUMA domains; sum their notes."""
+        if not self._notes:
+            _, self._notes = self._memory.per_rank(notes, len(notes))
+        self._notes[self._group.local_rank][...] = notes
+        self._group.nodes.barrier()
+        np.sum(self._notes, axis=0, out=notes)
+        slice_owner = self._group.nodes.slice_owner
+        if len(slice_owner.domains) > 1:
+            for buffers in self._gradient_buffers:
+                run_steps(domain_sum_steps(slice_owner, buffers, Op.MEAN))
+            self._group.nodes.barrier()
+
+    def _sum(self, buffers: list[np.ndarray], targets: list[np.ndarray]) -> None:
+        """Sum this rank's slice of all gradient buffers, into the targets."""
+        for cut, sources in sources_to_add(self._group.nodes.slice_owner, buffers, self._slices.of(buffers[0])):
+            run_steps(combine_steps(sources, [target[cut] for target in targets], Op.MEAN, self._group.size))
+
+
+class HierarchicalNodeSharedGradients(NodeSharedGradients):
+    """Implements `GradientSync` for several nodes: slices are summed during backward.
+
+        node A  rank 0: a     rank 1: b       each rank sums its slice over the node ...
+                   │             │
+        node B  rank 2: a     rank 3: b       ... and all-reduces it, by a ring, with the owners of that slice elsewhere
+
+    A gradient buffer is sent when all ranks of the node have filled it: the network takes longer than memory, and needs
+    few cores. For N nodes, each node sends 2 (N-1)/N of the gradients, divided among its ranks.
+    """
+
+    overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
+
+    def __init__(self, group: Group, slices: NodeSlices) -> None:
+        super().__init__(group, slices)
+        self._rounds = 0
+        self._full: list[list[np.ndarray]] = []  # for each buffer, the last round in which each rank has filled it
+        self._marks: list[np.ndarray] = []  # the memory of the latest of these, for each rank
+        self._queue = BucketQueue(group.worker, self._exchange, NUM_CHANNELS, POLL_SECONDS)
+        self._channels = [group.nodes.channel_across() for _ in range(NUM_CHANNELS)]
+        self._fence = Fence()
+        self.description = f"node_shared ({group.num_nodes} nodes, one copy of the weights on each)"
+
+    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
+        """Allocates memory of this rank that the others of the node can read."""
+        place = len(self._full) % _MARKS
+        if not place:
+            _, self._marks = self._memory.per_rank(np.empty(0, np.int64), _MARKS)
+        self._full.append([marks[place : place + 1] for marks in self._marks])
+        return super().allocate(like, length, places)
+
+    def start(self, number: int) -> None:
+        """Mark the buffer as full for the other ranks of the node, and add it to the queue."""
+        self._fence()  # the data must be visible before the mark
+        self._full[number][self._group.local_rank][0] = self._rounds + 1
+        self._queue.fill(number, len(self._gradient_buffers))
+
+    def _exchange(self, number: int, channel: int) -> Steps[None]:
+        """Sum this rank's slice over the node and then over the nodes, in place. In the background."""
+        buffers = yield from self._filled(number)
+        mine = self._slices.of(buffers[0])
+        sources = [buffer[mine] for buffer in buffers]
+        total = sources[self._group.local_rank]
+        combine(sources, total, Op.MEAN, self._group.size)
+        yield from ring_steps(self._channels[channel], total, Op.SUM)
+
+    def _filled(self, number: int) -> Steps[list[np.ndarray]]:
+        """The buffers with this number of all ranks of the node, when all are full."""
+        full = self._full[number]
+        yield Condition(lambda: all(rank[0] > self._rounds for rank in full))
+        Fence()()
+        return self._gradient_buffers[number]
+
+    def finish(self, notes: Notes) -> None:
+        """Start the remaining buckets, and wait for all. The notes are summed meanwhile."""
+        for number, full in enumerate(self._full):
+            if full[self._group.local_rank][0] <= self._rounds:
+                self.start(number)
+        self._group.all_reduce(notes, Op.SUM)
+        with self._group.traffic.timed():
+            self._queue.finish(len(self._gradient_buffers))
+            self._rounds += 1
+            self._group.nodes.barrier()  # until then, other ranks of the node use this rank's buffers
+
+    def finish_everywhere(self, notes: Notes) -> None:
+        """Also copy the slices of the other ranks from their gradient buffers."""
+        self.finish(notes)
+        with self._group.traffic.timed():
+            for buffers in self._gradient_buffers:
+                mine = buffers[self._group.local_rank]
+                for buffer, cut in zip(buffers, self._slices.all_owned(mine.size, mine.itemsize), strict=True):
+                    mine[cut] = buffer[cut]
+            self._group.nodes.barrier()
+
+
+class CompressedNodeSharedGradients(CompressionErrors, HierarchicalNodeSharedGradients):
+    """Implements `GradientSync` for several nodes: the sum of each node is compressed, and sent during backward.
+
+        node A  rank 0: buckets 0, 2     rank 1: buckets 1, 3      a leader sums a bucket over the node, compresses ...
+                   │                        │
+        node B  rank 2: buckets 0, 2     rank 3: buckets 1, 3      ... and averages it with its leaders elsewhere
+
+    So a node compresses each gradient once, and sends as much as a single rank would. Leaders take whole buckets
+    instead of slices, because PowerSGD needs whole matrices. Compression errors belong to the node. For compressors
+    that are linear (powersgd, random_k), the mean is the same as if each rank had compressed its own gradients.
+    """
+
+    has_node_state = True
+    fewest_buckets = 2  # payloads are short, and each message takes processor time: see docs/decisions/compression.md
+
+    def __init__(self, group: Group, slices: NodeSlices, settings: Parallel, seed: int) -> None:
+        CompressionErrors.__init__(self, settings, seed)
+        HierarchicalNodeSharedGradients.__init__(self, group, slices)
+        self._leaders = [BackgroundCollectives(channel) for channel in self._channels]
+        self._places: list[Places] = []
+        self.description = f"node_shared ({group.num_nodes} nodes, {settings.compression} between them)"
+
+    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
+        """Allocates memory of this rank that the others of the node can read and write."""
+        self._places.append(places)
+        return super().allocate(like, length, places)
+
+    def _exchange(self, number: int, channel: int) -> Steps[None]:
+        """On its leader: average a bucket, and write each slice into the buffer of its owner. In the background."""
+        group = self._group
+        if number % self._slices.num_owners != group.local_rank:
+            return
+        buffers = yield from self._filled(number)
+        total = buffers[group.local_rank]
+        # With this divisor the mean over nodes is that over ranks, also if nodes have different numbers of them.
+        combine(buffers, total, Op.MEAN, group.size / group.num_nodes)
+        yield from self.feedback(number, total, self._places[number]).average(total, self._leaders[channel])
+        for buffer, cut in zip(buffers, self._slices.all_owned(total.size, total.itemsize), strict=True):
+            if buffer is not total:
+                buffer[cut] = total[cut]

@@ -1,0 +1,239 @@
+"""Reduce-scatter of gradients: each rank gets the mean for the weights that it owns (ZeRO), after or during backward.
+
+    rank 0's gradient buffer  [ a0 | b0 | c0 ]      rank 0: a = a0 + a1 + a2
+    rank 1's gradient buffer  [ a1 | b1 | c1 ]      rank 1: b = b0 + b1 + b2
+    rank 2's gradient buffer  [ a2 | b2 | c2 ]      rank 2: c = c0 + c1 + c2
+
+Bytes sent per rank: (p-1)/p of the gradients, half of what an all-reduce sends; once per step, or in every backward
+pass if gradients are sent during it. 16-bit gradients are sent and summed in float32.
+
+Rajbhandari, Rasley, Ruwase and He, "ZeRO: memory optimizations toward training trillion parameter models", SC 2020.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import nullcontext
+from typing import Any, TypeVar
+
+import numpy as np
+
+from hpctrain.arrays.library import host_buffer, library_of, stream_of
+from hpctrain.collectives.all_gather import all_gather
+from hpctrain.collectives.group import Group
+from hpctrain.collectives.reduce_scatter import reduce_scatter, reduce_scatter_steps
+from hpctrain.comm.background import limited_thread_level
+from hpctrain.comm.backoff import Backoff
+from hpctrain.comm.communicator import Steps
+from hpctrain.comm.operation import Op
+from hpctrain.layout.segments import segments
+from hpctrain.parallel.data.gradient_sync.all_reduce import CompressedGradients
+from hpctrain.parallel.data.gradient_sync.gradient_sync import (
+    BUCKETS_IN_BACKWARD,
+    BucketQueue,
+    PrivateGradientBuffers,
+    StatelessGradientSync,
+    TemporaryBuffers,
+)
+from hpctrain.parallel.data.weight_partition import DisjointPartition
+from hpctrain.parallel.memory import private
+from hpctrain.parallel.trainable import Notes, Places
+
+T = TypeVar("T")
+_MOST_BUFFERS = 4  # maximum number in memory: one being sent, one or two full, and one being filled
+
+
+class ReduceScatterGradients(PrivateGradientBuffers):
+    """Implements `GradientSync`: after `finish`, the gradient buffers of a rank contain the mean for what it owns.
+
+    This is ZeRO stage 1, section 5.1 of the paper.
+    """
+
+    def __init__(self, group: Group, shards: DisjointPartition) -> None:
+        super().__init__(group)
+        self._shards = shards
+        self.description = f"reduce_scatter ({group.size} shards of the optimizer's state)"
+
+    def finish(self, notes: Notes) -> None:
+        """One reduce-scatter for each gradient buffer."""
+        self._group.all_reduce(notes, Op.SUM)
+        for gradient_buffer in self._gradient_buffers:
+            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
+                reduce_scatter(self._group.comm, self._parts(buffer), Op.MEAN)
+
+    def finish_everywhere(self, notes: Notes) -> None:
+        """Followed by an all-gather."""
+        self.finish(notes)
+        for gradient_buffer in self._gradient_buffers:
+            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
+                all_gather(self._group.comm, self._parts(buffer))
+
+    def add_owners(self, number: float) -> float:
+        """The sum over all ranks."""
+        return sum_over_ranks(self._group, number)
+
+    def _parts(self, buffer: np.ndarray) -> list[np.ndarray]:
+        return [buffer[cut] for cut in self._shards.all_owned(buffer.size, buffer.itemsize)]
+
+
+class CompressedShards(CompressedGradients):
+    """Implements `GradientSync`: every rank gets all compressed means, and uses those for what it owns."""
+
+    def add_owners(self, number: float) -> float:
+        """The sum over all ranks."""
+        return sum_over_ranks(self._group, number)
+
+
+def sum_over_ranks(group: Group, number: float) -> float:
+    """The same bits on every rank. All ranks."""
+    return float(group.all_reduce(np.array([number]), Op.SUM)[0])
+
+
+class BackwardReduceScatter(StatelessGradientSync):
+    """Implements `GradientSync`: `allocate` returns this rank's own part; gradient buffers are temporary.
+
+        backward   |  buffer of bucket 0 full  |  of bucket 1 full    |  of bucket 2 full    |  end_round()
+        background        exchanges bucket 0          exchanges bucket 1     exchanges bucket 2
+                          own part += mean, and the buffer is freed
+
+    No rank stores all gradients (ZeRO stage 2, section 5.2 of the paper): a gradient buffer exists from the first
+    gradient of its bucket until it has been exchanged. Ranks may fill buffers in any order, but exchange them in the
+    order of their numbers. The number of buffers is limited, so backward may have to wait, but only if the next buffer
+    is full on this rank. So the rank that still has to fill it continues, and there is no deadlock.
+    """
+
+    overlaps_backward = True
+    fewest_buckets = BUCKETS_IN_BACKWARD
+    last_for_step = False
+
+    def __init__(self, group: Group, shards: DisjointPartition) -> None:
+        super().__init__(group)
+        self._shards = shards
+        self._channel = group.nodes.channel()
+        self._queue = BucketQueue(group.worker, self._exchange, 1)
+        self._own: list[Any] = []
+        self._lengths: list[int] = []
+        self._gradient_buffers: dict[int, Any] = {}  # allocated buffers
+        self._full: set[int] = set()  # buckets filled in this pass
+        self._next = 0  # the next bucket to be sent
+        self._is_new = True  # whether nothing of this step has been summed yet
+        self._broken = False
+        self._on_stream: Any = nullcontext  # the stream on which gradients are computed
+        self._changed = threading.Condition()
+        self.description = f"reduce_scatter in backward ({group.size} shards of gradients and optimizer state)"
+
+    @property
+    def temporary_buffers(self) -> TemporaryBuffers:
+        """This object."""
+        return self
+
+    def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
+        """The mean for the part that this rank owns, with the dtype of `like`."""
+        owned = self._shards.owned(length, like.itemsize)
+        self._own.append(private(like, owned.stop - owned.start))
+        self._lengths.append(length)
+        return self._own[-1]
+
+    def open(self, number: int, like: Any) -> Any:
+        """A gradient buffer of zeros for the whole bucket, with the dtype of `like`, to be filled in this pass."""
+        with self._changed:
+            if self._has_no_room():
+                with self._group.calls.piece("room for gradients"):
+                    if limited_thread_level():  # no thread makes room, but this wait does
+                        Backoff().until(lambda: not self._has_no_room())
+                    self._changed.wait_for(lambda: not self._has_no_room())
+        gradient_buffer = private(like, self._lengths[number])
+        with self._changed:
+            self._gradient_buffers[number] = gradient_buffer
+        return gradient_buffer
+
+    def _has_no_room(self) -> bool:
+        return len(self._gradient_buffers) >= _MOST_BUFFERS and self._next in self._full and not self._broken
+
+    def start(self, number: int) -> None:
+        """Queue the buffer: it is sent after the earlier ones."""
+        self._on_stream = stream_of(self._own[number])
+        with self._changed:
+            self._full.add(number)
+        self._queue.fill(number, len(self._own))
+
+    def end_round(self) -> None:
+        """Wait until all gradients of this pass have been summed; missing ones count as 0. All ranks."""
+        for own in self._own[:1]:
+            self._on_stream = stream_of(own)
+        with self._group.traffic.timed():
+            self._queue.finish(len(self._own))
+        self._full.clear()
+        self._next = 0
+        self._is_new = False
+
+    def finish(self, notes: Notes) -> None:
+        """The means are complete; prepare for the next step."""
+        self._group.all_reduce(notes, Op.SUM)
+        self._is_new = True
+
+    def add_owners(self, number: float) -> float:
+        """The sum over all ranks."""
+        return sum_over_ranks(self._group, number)
+
+    def _exchange(self, number: int, _: int) -> Steps[None]:
+        """Reduce a gradient buffer to its owners. In the background."""
+        try:
+            yield from self._reduce(number)
+        except BaseException:
+            self._broken = True
+            raise
+        finally:
+            with self._changed:
+                self._gradient_buffers.pop(number, None)
+                self._next = number + 1
+                self._changed.notify_all()
+
+    def _reduce(self, number: int) -> Steps[None]:
+        own, length = self._own[number], self._lengths[number]
+        with self._on_stream():
+            gradient_buffer = self._gradient_buffers.get(number)
+            if gradient_buffer is None:
+                gradient_buffer = private(own, length)  # this rank has computed no gradient for it
+            library = library_of(gradient_buffer)
+            view = library.view(gradient_buffer)
+            buffer = library.to_host(gradient_buffer) if view is None else view
+        cuts = self._shards.all_owned(length, own.itemsize)
+        yield from reduce_scatter_steps(self._channel, [segments(buffer[cut]) for cut in cuts], Op.MEAN)
+        mean = buffer[self._shards.owned(length, own.itemsize)]
+        with self._on_stream(), host_buffer(own) as kept:
+            if self._is_new:
+                kept[...] = mean
+            else:
+                kept += mean
+
+
+class StepReduceScatter(BackwardReduceScatter):
+    """Implements `GradientSync` for a pipeline stage: gradients of all its passes are summed, and sent once per step.
+
+        passes       |  micro-batch 0  |  1  |  2  |  last one: bucket 0 full  |  bucket 1 full     |  finish()
+        background                                                exchanges bucket 0    exchanges bucket 1
+
+    A stage makes many passes with few samples, too short to send all gradients in each. So it stores all gradients
+    until the last pass, and then only its own part.
+    """
+
+    last_for_step = True
+
+    def __init__(self, group: Group, shards: DisjointPartition) -> None:
+        super().__init__(group, shards)
+        self.description = f"reduce_scatter once a step ({group.size} shards of gradients and optimizer state)"
+
+    def open(self, number: int, like: Any) -> Any:
+        """The buffer that earlier passes of this step have filled, or a new one."""
+        if number not in self._gradient_buffers:
+            self._gradient_buffers[number] = private(like, self._lengths[number])
+        return self._gradient_buffers[number]
+
+    def end_round(self) -> None:
+        """Does nothing: gradients of several passes are added in place."""
+
+    def finish(self, notes: Notes) -> None:
+        """Send the buckets that the last pass has not filled."""
+        super().end_round()
+        super().finish(notes)

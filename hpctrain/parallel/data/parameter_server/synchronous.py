@@ -1,0 +1,164 @@
+"""Synchronous parameter server: one update per step, with the mean gradient of all workers.
+
+    worker 0 ── gradient of a, b ──┐        ┌── server of a: mean, update ──┐
+    worker 1 ── gradient of a, b ──┼────────┤                               ├── weights a, b ──> all ranks
+    worker 2 ── gradient of a, b ──┘        └── server of b: mean, update ──┘
+
+This is the same step as with an all-reduce, up to rounding: a server sums gradients in rank order. For W workers, S
+servers and n bytes of gradients, each server receives W n / S per step, less its own part if it is also a worker. Then
+all ranks gather the parts, by a ring.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from hpctrain.arrays.library import host_buffer
+from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import Request, wait_for
+from hpctrain.comm.operation import Op
+from hpctrain.comm.solo import CompletedRequest
+from hpctrain.job.settings import Parallel
+from hpctrain.parallel.agreement import OptionAgreement
+from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
+from hpctrain.parallel.data.parameter_server.shard_optimizer import shard_optimizer
+from hpctrain.parallel.data.parameter_server.shards import (
+    Servers,
+    ServerShard,
+    gather_parts,
+    joined,
+    num_elements,
+    scatter,
+)
+from hpctrain.parallel.data.parameter_server.worker import PushCodec
+from hpctrain.parallel.data.weight_sync.replicated import OneModel
+from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights
+from hpctrain.parallel.state import Segment, StateSource
+from hpctrain.parallel.trainable import Bucket, Notes, Places
+
+
+class GradientsToServers(PushCodec, PrivateGradientBuffers):
+    """Implements `GradientSync`: after `finish`, each server has the mean of its part, in its own gradient buffers."""
+
+    def __init__(self, group: Group, servers: Servers, settings: Parallel, seed: int) -> None:
+        PushCodec.__init__(self, settings, seed)
+        PrivateGradientBuffers.__init__(self, group)
+        self._servers = servers
+        self.description = f"parameter_server (synchronous, {servers.words})"
+
+    def finish(self, notes: Notes) -> None:
+        """Notes on the model come only from workers; those on options from all ranks."""
+        if self._group.rank not in self._servers.workers:
+            notes[: -OptionAgreement.num_notes] = 0
+        self._group.all_reduce(notes, Op.SUM)
+        for number, (gradient_buffer, places) in enumerate(zip(self._gradient_buffers, self._places, strict=True)):
+            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
+                self._average(number, buffer, places)
+
+    def _average(self, number: int, buffer: np.ndarray, places: Places) -> None:
+        """Send the part of each other server; if this rank is a server, add the received parts in rank order."""
+        comm, workers = self._group.comm, self._servers.workers
+        own, departures = np.empty(0, np.uint8), []
+        parts = [*enumerate(self._servers.parts(number, len(buffer)))]
+        for index, pieces in parts if comm.rank in workers else []:
+            if pieces:
+                payload = self.pack(number, index, joined(buffer, pieces), pieces, places)
+                if self._servers.ranks[index] == comm.rank:
+                    own = payload
+                else:
+                    departures.append(comm.isend(payload, self._servers.ranks[index]))
+        for index, pieces in parts:
+            if pieces and self._servers.ranks[index] == comm.rank:
+                total = np.zeros(num_elements(pieces), buffer.dtype)
+                reader = self.reader(number, index, total, pieces, places)
+                for payload in self._payloads(own, reader.payload_bytes(total.size, total.itemsize)):
+                    reader.add(payload, total)
+                total /= len(workers)
+                scatter(total, buffer, pieces)
+        wait_for(departures)
+
+    def _payloads(self, own: np.ndarray, num_bytes: int) -> Iterator[np.ndarray]:
+        """Those of all workers, in rank order; `own` is that of this rank. Each is overwritten later.
+
+        As many arrive at a time as there are servers: one at a time, all servers would wait for the same worker.
+        """
+        comm, workers, num_spare = self._group.comm, self._servers.workers, len(self._servers.ranks)
+        spare = np.empty((num_spare, num_bytes), np.uint8)
+
+        def start(place: int) -> Request:
+            worker = workers[place]
+            return CompletedRequest() if worker == comm.rank else comm.irecv(spare[place % num_spare], worker)
+
+        arrivals = [start(place) for place in range(len(workers))[:num_spare]]
+        for place, worker in enumerate(workers):
+            arrivals[place % num_spare].wait()
+            yield own if worker == comm.rank else spare[place % num_spare]
+            if place + num_spare < len(workers):
+                arrivals[place % num_spare] = start(place + num_spare)
+
+    def finish_everywhere(self, notes: Notes) -> None:
+        """All ranks gather the means, because the training loop may read them on any rank."""
+        self.finish(notes)
+        for number, gradient_buffer in enumerate(self._gradient_buffers):
+            gather_parts(self._group, self._servers, number, gradient_buffer)
+
+    def reduced_gradients(self, gradients: Sequence[Any]) -> Sequence[Any]:
+        """The part of this server, in its gradient buffers."""
+        rank = self._group.rank
+        return [
+            gradient_buffer[piece]
+            for number, gradient_buffer in enumerate(self._gradient_buffers)
+            for piece in self._servers.part_of(rank, number, len(gradient_buffer))
+        ]
+
+    def add_owners(self, number: float) -> float:
+        """The sum over servers, in rank order; other ranks own nothing."""
+        return sum(self._group.comm.gather_objects(number))
+
+
+class WeightsFromServers(PrivateWeights, OneModel):
+    """Implements `WeightSync`: servers update their parts, and all ranks gather them."""
+
+    has_optimizer_state = True
+
+    def __init__(self, group: Group, servers: Servers, optimizer: Any) -> None:
+        """`optimizer` is that of the job: servers use its class, options and learning rates."""
+        self._group = group
+        self._servers = servers
+        self._of_job = optimizer
+
+    def attach(self, buckets: Sequence[Bucket]) -> None:
+        """Each server creates its optimizer; that of other ranks is empty."""
+        super().attach(buckets)
+        pieces = [self._servers.part_of(self._group.rank, *numbered) for numbered in _numbered(buckets)]
+        self._shard = ServerShard(buckets, pieces)
+        self._optimizer = shard_optimizer(self._of_job, buckets, self._shard)
+
+    def before_step(self) -> None:
+        """Does nothing: no other rank reads these weights."""
+        self._optimizer.begin()
+
+    def after_step(self) -> None:
+        """Update the weights, and gather them on all ranks."""
+        self._shard.copy_weights_from(self._buckets)
+        self._shard.copy_gradients_from(self._buckets)
+        self._optimizer.step(self._optimizer.rates_and_marks().tolist())
+        self._shard.copy_weights_to(self._buckets)
+        for number, bucket in enumerate(self._buckets):
+            gather_parts(self._group, self._servers, number, bucket.weights)
+
+    def optimizer_state(self) -> Iterable[Segment]:
+        """The state on the servers."""
+        return self._optimizer.state()
+
+    def load_optimizer_state(self, source: StateSource) -> None:
+        """Loads it into the servers."""
+        self._optimizer.load(source)
+
+
+def _numbered(buckets: Sequence[Bucket]) -> list[tuple[int, int]]:
+    """Number and length of each bucket."""
+    return [(number, len(bucket.weights)) for number, bucket in enumerate(buckets)]

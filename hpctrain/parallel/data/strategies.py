@@ -1,0 +1,324 @@
+"""Table of strategies: creates the components of a plan from the settings of a job. Only used by `Plan.build`.
+
+A job imports only the strategy that it uses: gossip, hogwild, local SGD and parameter servers are imported inside the
+function that builds them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.collectives.group import Group
+from hpctrain.comm.copy_on_write import reports_written_pages
+from hpctrain.comm.rank_ranges import named
+from hpctrain.errors import ModelError, SettingsError
+from hpctrain.job.settings import Parallel
+from hpctrain.parallel.data.execution_mode import Asynchronous, ExecutionMode
+from hpctrain.parallel.data.gradient_sync.all_reduce import AllReduceGradients, BackwardAllReduce, CompressedGradients
+from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
+from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
+from hpctrain.parallel.data.gradient_sync.node_shared import (
+    CompressedNodeSharedGradients,
+    HierarchicalNodeSharedGradients,
+    NodeSharedGradients,
+)
+from hpctrain.parallel.data.gradient_sync.reduce_scatter import (
+    BackwardReduceScatter,
+    CompressedShards,
+    ReduceScatterGradients,
+    StepReduceScatter,
+)
+from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
+from hpctrain.parallel.data.weight_partition import (
+    DisjointPartition,
+    EmptyPartition,
+    NodeShards,
+    NodeSlices,
+    ReplicatedPartition,
+    RootPartition,
+    Shards,
+    WeightPartition,
+)
+from hpctrain.parallel.data.weight_sync.node_shared import NodeGatheredWeights, NodeSharedWeights
+from hpctrain.parallel.data.weight_sync.replicated import GatheredWeights, ReplicatedWeights, WeightsFromRoot
+from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
+from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_sharded, why_not_shared
+from hpctrain.parallel.precision import Precision
+from hpctrain.parallel.trainable import one_or_more
+
+if TYPE_CHECKING:
+    from hpctrain.layout.mixing import Mixing
+    from hpctrain.parallel.data.weight_sync.local_steps import Anchor
+
+
+@dataclass(frozen=True)
+class StrategyInputs:
+    """Arguments for creating a strategy.
+
+    Attributes:
+        group: the ranks of the data axis.
+        model, optimizer: of any library, only inspected. There may be several optimizers.
+        settings: section `parallel` of a job, with settings that can be combined.
+        algorithm: of the all-reduce; see `collectives.all_reduce`.
+        seed: of the run, for random numbers.
+        micro_batches: of the global batch, whose gradients are summed in a fixed order; 0: any order.
+        precision: which parts are computed in 16 bits.
+        in_stages: whether a rank holds a stage of the model, and makes many passes with few samples per step.
+        accumulates: whether a rank makes several passes per step.
+    """
+
+    group: Group
+    model: Any
+    optimizer: Any
+    settings: Parallel
+    algorithm: str
+    seed: int
+    micro_batches: int = 0
+    precision: Precision = field(default_factory=Precision)
+    in_stages: bool = False
+    accumulates: bool = False
+
+
+@dataclass(frozen=True)
+class Components:
+    """The components of a strategy; see `Plan`.
+
+    By default all ranks step together and read batches, and gradients are summed in the gradient buffers.
+    """
+
+    partition: WeightPartition
+    gradient_sync: GradientSync
+    weight_sync: WeightSync
+    execution_mode: ExecutionMode | None = None
+    num_readers: int = 0
+    accumulation: Accumulation | None = None
+    notes: tuple[str, ...] = ()
+
+
+def _all_reduce(inputs: StrategyInputs) -> Components:
+    if inputs.micro_batches:
+        return _reproducible(inputs)
+    if inputs.settings.shard != "none":
+        return _sharded(inputs)
+    group, settings = inputs.group, inputs.settings
+    compresses = settings.compression != "none"
+    # On one node, ranks that share memory would have nothing to compress.
+    asked = "replicated" if compresses and group.num_nodes == 1 else settings.gradient_sync
+    obstacle = "" if asked == "replicated" else _why_not_shared(inputs)
+    if asked == "replicated" or obstacle:
+        notes = [f"ranks do not share the memory of weights and gradients: {obstacle}"] if obstacle else []
+        return Components(ReplicatedPartition(), _replicated(inputs), ReplicatedWeights(), notes=tuple(notes))
+    slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
+    if compresses:
+        gradients: GradientSync = CompressedNodeSharedGradients(group, slices, settings, inputs.seed)
+    else:
+        gradients = (NodeSharedGradients if group.num_nodes == 1 else HierarchicalNodeSharedGradients)(group, slices)
+    return Components(slices, gradients, NodeSharedWeights(group, slices))
+
+
+def _replicated(inputs: StrategyInputs) -> GradientSync:
+    group, settings = inputs.group, inputs.settings
+    if settings.compression != "none":
+        return CompressedGradients(group, settings, inputs.seed)
+    # Models of hpctrain.nn do not report gradients during backward. Those of 16 bits are summed elsewhere until the
+    # last pass has ended.
+    reports = is_torch(inputs.model) and not (inputs.precision.sixteen_bits and inputs.accumulates)
+    if group.num_nodes > 1 and inputs.algorithm == "auto" and reports and not is_on_gpu(inputs.model):
+        return BackwardAllReduce(group)
+    return AllReduceGradients(group, inputs.algorithm)
+
+
+def _why_not_shared(inputs: StrategyInputs) -> str:
+    if inputs.precision.sixteen_bits:
+        return f"gradients are {inputs.precision.sixteen_bits}, whose sums need float32"
+    if not reports_written_pages():
+        return "/proc/self/pagemap, which shows the pages that a process has modified, is not available"
+    return why_not_shared(inputs.model, inputs.optimizer)
+
+
+def _sharded(inputs: StrategyInputs) -> Components:
+    """Ranks of one node share the memory of the weights if possible: then these need not be gathered."""
+    group, settings = inputs.group, inputs.settings
+    if obstacle := why_not_sharded(inputs.model, inputs.optimizer):
+        raise SettingsError(f"parallel.shard={settings.shard}: {obstacle}")
+    shards: DisjointPartition = Shards(group.rank, group.size)
+    if settings.compression != "none":
+        return Components(shards, CompressedShards(group, settings, inputs.seed), GatheredWeights(group, shards))
+    shares_memory = not _why_not_shared(inputs)
+    in_backward = StepReduceScatter if inputs.in_stages else BackwardReduceScatter
+    if shares_memory and group.num_nodes == 1:
+        slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
+        weights: WeightSync = NodeSharedWeights(group, slices)
+        if settings.shard == "optimizer":
+            return Components(slices, NodeSharedGradients(group, slices), weights)
+        return Components(slices, in_backward(group, slices), weights)
+    if settings.shard == "parameters":
+        return Components(shards, in_backward(group, shards), _sharded_weights(inputs, shards))
+    if shares_memory:
+        shards = by_node = NodeShards.of(group.rank, group.nodes.topology)
+        weights = NodeGatheredWeights(group, by_node)
+    else:
+        weights = GatheredWeights(group, shards)
+    kind = ReduceScatterGradients if settings.shard == "optimizer" else in_backward
+    return Components(shards, kind(group, shards), weights)
+
+
+def _sharded_weights(inputs: StrategyInputs, shards: DisjointPartition) -> WeightSync:
+    if not is_torch(inputs.model):
+        from hpctrain.parallel.data.weight_sync.nn_fully_sharded import NnWeightsForStep
+
+        return NnWeightsForStep(inputs.group, shards)
+    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsForStep, TorchWeightsOnDemand
+
+    return (TorchWeightsForStep if inputs.in_stages else TorchWeightsOnDemand)(inputs.group, shards)
+
+
+def _reproducible(inputs: StrategyInputs) -> Components:
+    group, micro_batches = inputs.group, inputs.micro_batches
+    gradients = ReproducibleGradients(group, micro_batches)
+    idle = group.calls.world_ranks[micro_batches:]
+    notes = [f"{named(idle)} idle: training.micro_batches is only {micro_batches}"] if idle else []
+    if is_on_gpu(inputs.model):
+        notes.append("kernels on a GPU may sum in any order: bitwise identical results are only guaranteed on CPUs")
+    return Components(ReplicatedPartition(), gradients, ReplicatedWeights(), accumulation=gradients, notes=tuple(notes))
+
+
+def _central(inputs: StrategyInputs) -> Components:
+    group, settings = inputs.group, inputs.settings
+    gradients = (
+        CentralGradients(group)
+        if settings.compression == "none"
+        else CompressedCentralGradients(group, settings, inputs.seed)
+    )
+    return Components(RootPartition(group.rank), gradients, WeightsFromRoot(group))
+
+
+def _local_sgd(inputs: StrategyInputs) -> Components:
+    from hpctrain.parallel.data.weight_sync.local_steps import Anchor
+
+    return _local_steps(inputs, partial(Anchor, inputs.settings.elasticity or 1.0))
+
+
+def _diloco(inputs: StrategyInputs) -> Components:
+    from hpctrain.parallel.data.weight_sync.local_steps import NesterovAnchor
+
+    settings = inputs.settings
+    return _local_steps(inputs, partial(NesterovAnchor, settings.outer_lr, settings.outer_momentum))
+
+
+def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -> Components:
+    from hpctrain.parallel.data.averaging import BackgroundCollectives, CompressedMean, GroupCollectives, PlainMean
+    from hpctrain.parallel.data.weight_sync.local_steps import ElasticSteps, LocalSteps, OverlappedSteps
+    from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
+
+    group, settings = inputs.group, inputs.settings
+    ranks = BackgroundCollectives(group.nodes.channel()) if settings.overlap else GroupCollectives(group)
+    mean = PlainMean(ranks) if settings.compression == "none" else CompressedMean(ranks, settings, inputs.seed)
+    schedule = SyncSchedule(settings.sync_every, settings.sync_growth, settings.fragments)
+    kind = ElasticSteps if settings.elasticity else OverlappedSteps if settings.overlap else LocalSteps
+    gradients = OwnGradients(group, f"{settings.strategy} (averages every {settings.sync_every} steps)")
+    return Components(ReplicatedPartition(), gradients, kind(group, schedule, mean, make_anchor))
+
+
+def _parameter_server(inputs: StrategyInputs) -> Components:
+    from hpctrain.parallel.data.parameter_server.asynchronous import PulledWeights, PushedGradients
+    from hpctrain.parallel.data.parameter_server.shards import Servers
+    from hpctrain.parallel.data.parameter_server.synchronous import GradientsToServers, WeightsFromServers
+    from hpctrain.parallel.data.parameter_server.worker import PushCodec
+
+    group, settings, optimizer = inputs.group, inputs.settings, inputs.optimizer
+    if len(one_or_more(optimizer)) > 1:
+        raise SettingsError("strategy=parameter_server only supports one optimizer: use all_reduce")
+    if obstacle := why_not_sharded(inputs.model, optimizer):
+        raise ModelError(f"servers update parts of the weights, but {obstacle}: use parallel.strategy=all_reduce")
+    servers = Servers.of(settings, group.size)
+    if settings.consistency == "synchronous":
+        gradients = GradientsToServers(group, servers, settings, inputs.seed)
+        weights_of_all = WeightsFromServers(group, servers, optimizer)
+        return Components(EmptyPartition(), gradients, weights_of_all, num_readers=len(servers.workers))
+    bound = settings.max_staleness if settings.consistency == "bounded" else math.inf
+    execution_mode = Asynchronous(group, is_ready=lambda step: weights.is_ready(step))
+    weights = PulledWeights(group, servers, PushCodec(settings, inputs.seed), optimizer, bound, execution_mode.poll)
+    return Components(EmptyPartition(), PushedGradients(group, weights), weights, execution_mode, len(servers.workers))
+
+
+def _check_servers(settings: Parallel, size: int) -> None:
+    from hpctrain.parallel.data.parameter_server.shards import Servers
+
+    Servers.of(settings, size)
+
+
+def _hogwild(inputs: StrategyInputs) -> Components:
+    from hpctrain.parallel.data.weight_sync.hogwild import HogwildGradients, HogwildWeights
+
+    group, locking = inputs.group, inputs.settings.locking
+    weights = HogwildWeights(group, locking)
+    gradients = HogwildGradients(group, weights, locking)
+    return Components(ReplicatedPartition(), gradients, weights, Asynchronous(group))
+
+
+def _gossip(inputs: StrategyInputs) -> Components:
+    """Raises SettingsError for a mixing matrix that does not fit, MeshError if a topology does not support this number
+    of ranks.
+    """
+    from hpctrain.parallel.data.gossip.compressed import CompressedGossipWeights
+    from hpctrain.parallel.data.gossip.d_psgd import GossipWeights, OverlappedGossipWeights
+    from hpctrain.parallel.data.gossip.gradient_tracking import TrackedGradients, TrackingGossipWeights
+    from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood
+    from hpctrain.parallel.data.gossip.push_sum import PushSumWeights
+
+    group, settings = inputs.group, inputs.settings
+    mixing = _mixing(settings, group.size, inputs.seed)
+    topology = settings.mixing_matrix or settings.topology
+    near = Neighbourhood(group.comm, mixing)
+    details = [settings.gossip, topology, *([settings.compression] if settings.compression != "none" else [])]
+    gradients = OwnGradients(group, f"gossip ({', '.join(details)})")
+    if settings.gossip == "gradient_tracking":
+        tracked = TrackedGradients(group, Neighbourhood(group.comm, mixing), gradients.description)
+        return Components(ReplicatedPartition(), tracked, TrackingGossipWeights(group, near, topology, tracked))
+    if settings.gossip == "push_sum":
+        weights: WeightSync = PushSumWeights(group, near, topology)
+    elif settings.compression != "none":
+        weights = CompressedGossipWeights(group, near, topology, settings, inputs.seed)
+    elif settings.overlap:
+        weights = OverlappedGossipWeights(group, Neighbourhood(group.nodes.channel(), mixing), topology)
+    else:
+        weights = GossipWeights(group, near, topology)
+    return Components(ReplicatedPartition(), gradients, weights)
+
+
+def _mixing(settings: Parallel, size: int, seed: int) -> Mixing:
+    """The mixing weights of the neighbours."""
+    from hpctrain.layout.mixing import Mixing
+    from hpctrain.layout.mixing_matrix import Stochastic
+
+    if settings.mixing_matrix:
+        stochastic = Stochastic.COLUMNS if settings.gossip == "push_sum" else Stochastic.DOUBLY
+        return Mixing.of_file(settings.mixing_matrix, size, stochastic)
+    return Mixing.of(settings.topology, size, seed)
+
+
+def _not_chosen(inputs: StrategyInputs) -> Components:
+    raise SettingsError(
+        "strategy=auto only works with `python -m hpctrain.train`, which can time the model: choose a "
+        "strategy for your own Plan, e.g. all_reduce"
+    )
+
+
+STRATEGIES: Mapping[str, Callable[[StrategyInputs], Components]] = {
+    "auto": _not_chosen,
+    "all_reduce": _all_reduce,
+    "central": _central,
+    "parameter_server": _parameter_server,
+    "hogwild": _hogwild,
+    "gossip": _gossip,
+    "local_sgd": _local_sgd,
+    "diloco": _diloco,
+}
+
+SIZE_CHECKS: Mapping[str, Callable[[Parallel, int], None]] = {"parameter_server": _check_servers}
+"""Checks for strategies that need a certain number of ranks."""

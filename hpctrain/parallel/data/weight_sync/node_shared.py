@@ -1,0 +1,206 @@
+"""One copy of the weights per node, which a training loop may change in place as if each rank had its own.
+
+    the loop       all ranks: weight.mul_(0.99)        each writes to its own pages (`comm/copy_on_write.py`)
+    before_step    owners copy their slices to the node's copy; the others compare, and discard theirs
+    the optimizer  updates the node's copy
+
+So a change that all ranks make is applied once, and different changes are reported with the name of the parameter. If
+nothing was changed, a step only reads eight bytes per page from the kernel, without additional synchronisation.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import weakref
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from typing import Any, TypeVar
+
+import numpy as np
+
+from hpctrain.arrays.library import host_buffer, library_of
+from hpctrain.collectives.all_gather import all_gather
+from hpctrain.collectives.group import Group
+from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
+from hpctrain.comm.rank_ranges import named
+from hpctrain.comm.shared_memory import map_shared
+from hpctrain.errors import ModelError
+from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices
+from hpctrain.parallel.data.weight_sync.replicated import OneModel
+from hpctrain.parallel.memory import NodeMemory
+
+T = TypeVar("T")
+
+_ROUNDING = 64  # tolerance in units of the dtype's precision, because the order of sums may differ
+
+
+@dataclass(frozen=True, eq=False)
+class _Seen:
+    """The weights of a bucket: the shared copy of the node, and this rank's view of it, which it may write to."""
+
+    node: np.ndarray
+    here: np.ndarray
+    pages: CopyOnWrite
+
+
+class NodeWeights(OneModel):
+    """Base of every `WeightSync` with weights in the shared memory of a node. All its ranks call each method."""
+
+    def __init__(self, group: Group, slices: NodeSlices) -> None:
+        self._group = group
+        self._slices = slices
+        self._memory = NodeMemory(group, slices)
+        self._seen: list[_Seen] = []
+        self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed any weights
+        self._pagemap = -1
+
+    def allocate(self, like: Any, length: int) -> Any:
+        """Allocates shared memory of the node."""
+        return self._memory.per_node(like, length)
+
+    def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
+        """Shared memory of the node, and this rank's copy-on-write view of it."""
+        if not length:  # an empty file cannot be mapped
+            weights = self.allocate(like, length)
+            return weights, weights
+        if not self._seen:
+            segments = self._group.nodes.shared_memory(8, "changes of weights")
+            self._changed = [segment.view(np.int64) for segment in segments]
+            self._pagemap = open_pagemap()
+            weakref.finalize(self, os.close, self._pagemap)
+        views: list[CopyOnWrite] = []
+
+        def map_twice(descriptor: int, num_bytes: int) -> np.ndarray:
+            views.append(CopyOnWrite(descriptor, num_bytes))
+            return map_shared(descriptor, num_bytes)
+
+        weights = self._memory.per_node(like, length, map_twice)
+        shared = library_of(weights).view(weights)
+        assert shared is not None, "see NodeMemory"
+        here = views[-1].array.view(shared.dtype)[:length]
+        self._seen.append(_Seen(shared, here, views[-1]))
+        return weights, library_of(like).wrap(here)
+
+    def gather(self, value: T) -> list[T]:
+        """The values of the ranks of the node."""
+        return self._group.node_comm.gather_objects(value)
+
+    def before_step(self) -> None:
+        """Wait until no rank reads the weights, and copy changes that ranks made to their views to the shared copy.
+
+        Raises ModelError, on all ranks of the node, if they have changed weights differently.
+        """
+        written = [seen.pages.written(self._pagemap) for seen in self._seen]
+        if self._seen:
+            self._changed[self._group.local_rank][0] = any(pages.any() for pages in written)
+        with self._group.traffic.timed():
+            self._group.nodes.barrier()
+        if any(changed[0] for changed in self._changed):
+            self._take_over(written)
+
+    def _take_over(self, written: Sequence[np.ndarray]) -> None:
+        node = self._group.node_comm
+        gathered = node.gather_objects([np.packbits(pages) for pages in written])
+        anywhere = [
+            np.unpackbits(reduce(np.bitwise_or, maps), count=len(own)).view(bool)
+            for own, *maps in zip(written, *gathered, strict=True)
+        ]
+        for seen, pages, own in zip(self._seen, anywhere, written, strict=True):
+            seen.pages.copy(pages & ~own)  # with their old values, because this rank has not changed them
+        self._group.nodes.barrier()
+        for number, start, stop in self._changes(anywhere):
+            seen = self._seen[number]
+            owned = self._slices.of(seen.node)
+            own_part = slice(max(start, owned.start), max(start, owned.start, min(stop, owned.stop)))
+            seen.node[own_part] = seen.here[own_part]
+        self._group.nodes.barrier()
+        names = [name for change in self._changes(anywhere) for name in self._differing(*change)]
+        everybody = node.gather_objects((self._group.world_rank, any(pages.any() for pages in written), names))
+        for seen, pages in zip(self._seen, anywhere, strict=True):
+            seen.pages.discard(pages)
+        if any(names for *_, names in everybody):
+            raise ModelError(_refusal(everybody))
+
+    def _changes(self, pages: Sequence[np.ndarray]) -> Iterator[tuple[int, int, int]]:
+        """For each run of changed pages the bucket, and the range of its elements."""
+        for number, (seen, its) in enumerate(zip(self._seen, pages, strict=True)):
+            per_page = mmap.PAGESIZE // seen.node.itemsize
+            for start, stop in runs(its):
+                yield number, start * per_page, min(stop * per_page, len(seen.node))
+
+    def _differing(self, number: int, start: int, stop: int) -> Iterator[str]:
+        """The parameters in these elements for which this rank's changes differ from those of their owners."""
+        seen, bucket = self._seen[number], [its for its in self._buckets if len(its.weights)][number]
+        bits = f"u{seen.node.itemsize}"
+        if np.array_equal(seen.here[start:stop].view(bits), seen.node[start:stop].view(bits)):
+            return
+        for (first, shape), name in zip(bucket.places, bucket.names, strict=True):
+            part = slice(max(start, first), min(stop, first + int(np.prod(shape))))
+            if part.start < part.stop and not _alike(seen.here[part], seen.node[part]):
+                yield name
+
+
+class NodeSharedWeights(NodeWeights):
+    """Implements `WeightSync`: each rank updates its slice in memory that all ranks of the node read.
+
+    The owners of the same slice on other nodes make the same update with the same gradients. Bytes sent: 0.
+    """
+
+    def common(self) -> Sequence[slice]:
+        """This rank's slices of the node's copy, which other nodes have too."""
+        return [self._slices.owned(len(bucket.weights), bucket.weights.itemsize) for bucket in self._buckets]
+
+    def after_step(self) -> None:
+        """Wait for the ranks of the node."""
+        with self._group.traffic.timed():
+            self._group.nodes.barrier()
+
+
+class NodeGatheredWeights(NodeWeights):
+    """Implements `WeightSync`: each rank gathers its slice from the ranks of other nodes that have updated parts of it.
+
+        node A   |  a0  .  |  a1  .  |          |  a0  b0  |  a1  b1  |        rank 0: slice 0, from rank 0 of node B
+        node B   |  .  b0  |  .  b1  |    ->    |  a0  b0  |  a1  b1  |        rank 1: slice 1, from rank 1 of node B
+
+    Bytes sent per step: (N-1)/N of its slice by each owner, so (N-1)/N of the weights by each of N nodes.
+    """
+
+    def __init__(self, group: Group, shards: NodeShards) -> None:
+        super().__init__(group, NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders))
+        self._shards = shards
+
+    def after_step(self) -> None:
+        """No other rank of the node writes this slice, and none reads it yet."""
+        with self._group.traffic.timed():
+            for bucket in self._buckets:
+                with host_buffer(bucket.weights) as buffer:
+                    all_gather(self._group.nodes.across, self._blocks(buffer))
+            self._group.nodes.barrier()
+
+    def _blocks(self, buffer: np.ndarray) -> list[np.ndarray]:
+        """The blocks of this rank's slice, in the order of `across`."""
+        cuts = self._shards.all_owned(buffer.size, buffer.itemsize)
+        return [buffer[cuts[rank]] for rank in self._shards.owners]
+
+
+def _alike(here: np.ndarray, there: np.ndarray) -> bool:
+    """Whether arrays are equal up to rounding."""
+    precision = _ROUNDING * float(np.finfo(there.dtype).eps)
+    largest = float(np.max(np.abs(there), initial=0.0, where=np.isfinite(there)))
+    return np.allclose(here, there, rtol=precision, atol=precision * largest, equal_nan=True)
+
+
+def _refusal(everybody: Sequence[tuple[int, bool, Sequence[str]]]) -> str:
+    """The error, given for each rank whether it has written to any weights, and which of them differ from their
+    owners'.
+    """
+    first, *others = dict.fromkeys(name for *_, names in everybody for name in names)
+    more = f" (and {len(others)} more parameters)" if others else ""
+    writers = [rank for rank, has_written, _ in everybody if has_written]
+    how = "differently on the ranks of this node" if len(writers) == len(everybody) else f"on {named(writers)} only"
+    return (
+        f'the weights "{first}"{more} were changed in place {how}. Make the same change on all ranks; it is '
+        "applied once. If only one rank knows the new values, send them first: world.broadcast(tensor)"
+    )
