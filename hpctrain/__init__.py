@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.distribute import consensus as consensus
     from hpctrain.parallel.distribute import distribute as distribute
     from hpctrain.parallel.model_parallel import check_placements as check_placements
-    from hpctrain.parallel.parallel_plan import Plan as Plan
+    from hpctrain.parallel.plan import Plan as Plan
     from hpctrain.parallel.tensor.placements import classes as classes
     from hpctrain.parallel.tensor.placements import column as column
     from hpctrain.parallel.tensor.placements import divided as divided
@@ -85,7 +85,7 @@ _HOMES = {
     "check_placements": "hpctrain.parallel.model_parallel",
     "forward_backward": "hpctrain.parallel.torch_forward_backward",
     "replica": "hpctrain.parallel.torch_forward_backward",
-    "Plan": "hpctrain.parallel.parallel_plan",
+    "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "load_model": "hpctrain.train.trained_model",
     "__version__": "hpctrain.version",

@@ -25,7 +25,7 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     ),
     "hpctrain.optim.schedule": ("hpctrain.optim.learning_rate",),
     "hpctrain.parallel.consensus": ("hpctrain.parallel.distribute",),
-    "hpctrain.parallel.plan": ("hpctrain.parallel.parallel_plan",),
+    "hpctrain.parallel.parallel_plan": ("hpctrain.parallel.plan",),
     "hpctrain.study.cost_model": ("hpctrain.costs.cost_model",),
     "hpctrain.study.fabric": ("hpctrain.costs.fabric",),
     "hpctrain.study.imbalance": ("hpctrain.costs.imbalance",),

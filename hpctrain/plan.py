@@ -88,7 +88,7 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     from hpctrain.costs.links import link_of
     from hpctrain.launch.cores import cores_of_node, set_threads
     from hpctrain.launch.environment import chosen_threads
-    from hpctrain.parallel.parallel_plan import Plan
+    from hpctrain.parallel.plan import Plan
     from hpctrain.train.forecast.memory_check import check_threads
     from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import forecast_job

@@ -17,7 +17,7 @@ from benchmarks.harness.models import WORKLOADS, Workload
 from benchmarks.harness.samples import Sample, append_samples
 from hpctrain import Group
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 MICRO_BATCHES = 8  # over all ranks together
 STEPS_PER_SAMPLE = {"cnn": 5, "mlp": 2, "gpt": 2}

@@ -27,7 +27,7 @@ from hpctrain.models.build import torch_blocks
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import tensor_axis
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.torch_engine import TorchEngine, cross_entropy
 from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer

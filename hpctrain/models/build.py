@@ -214,7 +214,7 @@ def torch_blocks(
 
         sizes: dict[str, Any] = {"input_shape": input_shape, "num_outputs": num_outputs, "seed": seed, "dtype": dtype}
         return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages, size_check=size_check))
-    from hpctrain.models.layers.torch_layers import TorchLayers
+    from hpctrain.models.torch_layers import TorchLayers
 
     axes: dict[str, Any] = {
         "axis": axis or TensorAxis(),
@@ -241,7 +241,7 @@ def own_module(
     """
     import torch
 
-    from hpctrain.models.own_model.factory import call_factory
+    from hpctrain.models.factory import call_factory
     from hpctrain.nn.torch_dropout import replace_dropout
     from hpctrain.nn.torch_transformer import mark_tables
     from hpctrain.tracing.torch_deferred_init import stand_in
@@ -281,7 +281,7 @@ def nn_blocks(
 
     Raises ModelError where the shapes do not fit.
     """
-    from hpctrain.models.layers.nn_layers import NnLayers
+    from hpctrain.models.nn_layers import NnLayers
 
     axes: dict[str, Any] = {
         "axis": axis or TensorAxis(),

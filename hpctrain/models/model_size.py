@@ -8,7 +8,7 @@ from math import prod
 from types import SimpleNamespace
 from typing import Any
 
-from hpctrain.models.layers.nn_layers import NnLayers
+from hpctrain.models.nn_layers import NnLayers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis, num_places
 from hpctrain.nn.layer_spec import LayerSpec

@@ -24,7 +24,7 @@ from hpctrain.optim.optimizer import Optimizer
 from hpctrain.parallel.memory import is_torch
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.parallel_plan import Plan
+    from hpctrain.parallel.plan import Plan
     from hpctrain.parallel.trainable import Trainable
 
 Description = Mapping[tuple[str, str], str]

@@ -28,7 +28,7 @@ from hpctrain.parallel.model_parallel import (
     share_images,
     share_layers,
 )
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.registry import (
     check_new,

@@ -16,10 +16,10 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.gradient_norm import scale_down, sum_of_norms
-from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.executor import Chunks
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 from hpctrain.parallel.step_hooks import StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients

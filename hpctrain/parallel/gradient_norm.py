@@ -11,7 +11,7 @@ import numpy as np
 from hpctrain.arrays.library import library_of
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.weight_partition import ReplicatedPartition
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay the same
 

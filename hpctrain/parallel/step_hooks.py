@@ -11,7 +11,7 @@ from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hpctrain.errors import CommunicationError, ModelError
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 P = ParamSpec("P")
 T = TypeVar("T")

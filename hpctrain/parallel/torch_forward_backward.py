@@ -23,13 +23,13 @@ from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.blocks import blocks
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.domain.torch_images import SharedImages
-from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.pipeline.executor import MicroBatches
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
-from hpctrain.parallel.tensor.gradients import check_same_samples
-from hpctrain.parallel.tensor.torch_placed import checksum
+from hpctrain.parallel.same_samples import check_same_samples
+from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.trainable import SharedLayers
 from hpctrain.parallel.uneven import EvenSteps
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in

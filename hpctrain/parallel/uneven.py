@@ -24,7 +24,7 @@ from hpctrain.comm.flight_log import NO_BATCH
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.agreement import option_groups
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.step_hooks import record_phase
 from hpctrain.parallel.trainable import Bucket

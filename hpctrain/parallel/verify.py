@@ -25,7 +25,7 @@ from hpctrain.collectives.all_gather import all_gather
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import DivergenceError
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Trainable
 
 Contents = Mapping[str, Any]

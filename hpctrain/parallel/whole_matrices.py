@@ -19,7 +19,7 @@ from hpctrain.arrays.library import library_of
 from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
 from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, ShardedPartition
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 
 @dataclass(frozen=True)

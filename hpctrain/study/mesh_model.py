@@ -23,7 +23,7 @@ from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.parallel_plan import Plan, micro_batches_of, schedule_of
+from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
 from hpctrain.schedules.cut import BlockCost, chunk_ranges
 from hpctrain.study.least_squares import nonnegative
 

@@ -18,7 +18,7 @@ import numpy as np
 from hpctrain.data.loader import Loader
 from hpctrain.launch.cores import RunQueue, throttled_seconds
 from hpctrain.layout.blocks import proportional_blocks
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.timing.step_timer import StepTimer
 
 CAUSES: Mapping[str, str] = {

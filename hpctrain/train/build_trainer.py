@@ -30,7 +30,7 @@ from hpctrain.nn.blocks import build_stage
 from hpctrain.parallel.agreement import agree, describe
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import domain_axis, expert_axis, tensor_axis
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.balance import Balance

@@ -10,8 +10,8 @@ from hpctrain.data.open import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job
 from hpctrain.models.build import check_shape
-from hpctrain.models.own_model.factory import check_factory
-from hpctrain.parallel.parallel_plan import Plan, check_schedule, micro_batches_of
+from hpctrain.models.factory import check_factory
+from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
 from hpctrain.train.callbacks.exports import check_installed
 from hpctrain.train.engines.build_engine import check_sequences, import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates

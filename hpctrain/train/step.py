@@ -14,8 +14,8 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.pipeline.executor import MicroBatches
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.engine import Engine, Sums
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import AgreedVotes, Votes, agree

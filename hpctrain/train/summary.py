@@ -10,7 +10,7 @@ from hpctrain.launch.environment import slurm_job_id
 from hpctrain.launch.startup import slowest
 from hpctrain.launch.world import World
 from hpctrain.layout.mesh import Mesh
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.train.outage import STARTS, earlier_summary

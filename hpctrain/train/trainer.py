@@ -22,7 +22,7 @@ from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.balance import Balance
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
 from hpctrain.train.checkpoint_saver import CheckpointSaver

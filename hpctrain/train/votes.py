@@ -11,7 +11,7 @@ import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.engine import Sums
 
 _SECONDS_BETWEEN_VOTES = 1.0

@@ -40,8 +40,12 @@ class Module:
 
     @property
     def folder(self) -> str:
-        """Its folder in the subpackage, or the file itself; "" for the `__init__.py` of the subpackage."""
-        return f"{self.name}..".split(".")[2]
+        """Its folder in the subpackage, or the file itself; "" for the `__init__.py` of the subpackage.
+
+        `parallel/data/` is divided like a subpackage.
+        """
+        _, _, folder, inner, *_ = f"{self.name}...".split(".")
+        return f"data.{inner}" if self.name.startswith("hpctrain.parallel.data.") else folder
 
     @property
     def stem(self) -> str:

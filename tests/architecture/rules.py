@@ -49,7 +49,6 @@ MAY_IMPORT = {
         "compress",
         "nn",
         "tracing",
-        "models",
         "optim",
         "data",
         "launch",
@@ -80,8 +79,8 @@ HEAVY = {
 MPI_FILE = "hpctrain.comm.mpi"
 ENVIRONMENT_FILE = "hpctrain.launch.environment"
 STRATEGIES = {*get_args(Parallel.model_fields["strategy"].annotation)} - {"auto"}
-STRATEGY_FILES = {f"hpctrain.parallel.{name}" for name in ("weight_partition", "execution_mode")}
-NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.strategies")}
+DATA_PARALLELISM = "hpctrain.parallel.data."
+NAMING_STRATEGIES = {f"hpctrain.{name}" for name in ("job.strategies", "costs.strategy", "parallel.data.strategies")}
 OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have too
 WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
 ADAPTERS = "hpctrain.parallel.adapters."
@@ -219,9 +218,9 @@ def class_names_are_unique(codebase: Codebase) -> Iterator[str]:
 
 
 def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
-    """In `parallel/` nothing compares a size with 1: an axis of size 1 is a group of one."""
+    """In `parallel/` only the rules of layers compare a size with 1: an axis of size 1 is a group of one."""
     for module in codebase.modules:
-        if module.subpackage != "parallel":
+        if module.subpackage != "parallel" or module.stem.endswith("_rules"):
             continue
         for node in ast.walk(module.tree):
             if isinstance(node, ast.Compare):
@@ -237,9 +236,7 @@ def the_loop_names_no_strategy(codebase: Codebase) -> Iterator[str]:
             continue
         for found in module.imports:
             target = codebase.module_of(found.target)
-            if target is None or target.subpackage != "parallel":
-                continue
-            if target.name.count(".") > 2 or target.name in STRATEGY_FILES:
+            if target is not None and target.name.startswith(DATA_PARALLELISM):
                 yield f"{module.name}:{found.line}: {found.target} is for Plan.build to choose"
         for node in ast.walk(module.tree):
             if isinstance(node, ast.Constant) and node.value in STRATEGIES:
@@ -259,7 +256,7 @@ def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
     strategies = {
         node.name
         for module in codebase.modules
-        if _holds_strategies(module)
+        if module.name.startswith(DATA_PARALLELISM)
         for node in module.tree.body
         if isinstance(node, ast.ClassDef) and "Protocol" not in map(ast.unparse, node.bases)
     }
@@ -285,14 +282,6 @@ def _imported_modules(codebase: Codebase, module: Module) -> Iterator[tuple[Modu
         target = codebase.module_of(found.target)
         if target is not None:
             yield target, found.line
-
-
-def _holds_strategies(module: Module) -> bool:
-    """Whether it lies in a folder of `parallel/` for them, or is one of STRATEGY_FILES."""
-    is_in_folder = (
-        module.subpackage == "parallel" and module.name.count(".") > 2 and not module.name.startswith(ADAPTERS)
-    )
-    return is_in_folder or module.name in STRATEGY_FILES
 
 
 def _top(target: str) -> str:

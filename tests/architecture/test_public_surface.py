@@ -20,7 +20,7 @@ from hpctrain.costs.traffic import Allocation
 from hpctrain.deprecated import MOVED_MODULES
 from hpctrain.nn.linear import Linear
 from hpctrain.optim.sgd import Sgd
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 RELEASES = Path(__file__).parents[1] / "releases"
 IN_ORDER = ("3835b1a", "ef529ebf")

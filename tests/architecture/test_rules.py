@@ -56,7 +56,7 @@ BAD = [
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "import_module('hpctrain.comm.mpi')"),
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "from hpctrain import init"),
     (rules.subpackages_import_only_lower_ones, "attic.chest", "x = 1"),
-    (rules.imports_make_no_circle, "comm.mpi", "from hpctrain.parallel.parallel_plan import Plan"),
+    (rules.imports_make_no_circle, "comm.mpi", "from hpctrain.parallel.plan import Plan"),
     (rules.imports_make_no_circle, "layout.blocks", "from hpctrain.layout import blocks"),
     (rules.class_names_are_unique, "data.open", "class NodeShards: ..."),
     (rules.class_names_are_unique, "models.torch_cnn", "class NodeShards: ..."),
@@ -73,9 +73,9 @@ BAD = [
     (rules.nothing_is_global, "comm.solo", "def f():\n    global world\n    world = 1"),
     (rules.names_say_something, "layout.utils", ""),
     (rules.names_say_something, "layout.block_helpers", ""),
-    (rules.a_world_of_one_is_no_special_case, "parallel.parallel_plan", "def f(group):\n    return group.size > 1"),
-    (rules.a_world_of_one_is_no_special_case, "parallel.parallel_plan", "if 1 == world_size: pass"),
-    (rules.a_world_of_one_is_no_special_case, "parallel.parallel_plan", "x = 2 if not local_size != 1 else 3"),
+    (rules.a_world_of_one_is_no_special_case, "parallel.plan", "def f(group):\n    return group.size > 1"),
+    (rules.a_world_of_one_is_no_special_case, "parallel.plan", "if 1 == world_size: pass"),
+    (rules.a_world_of_one_is_no_special_case, "parallel.plan", "x = 2 if not local_size != 1 else 3"),
     (rules.the_loop_names_no_strategy, "train.step", "if plan.name == 'central': pass"),
     (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.data.gradient_sync.ring import Ring"),
     (rules.the_loop_names_no_strategy, "train.step", "from hpctrain.parallel.data.weight_partition import NodeShards"),
@@ -88,7 +88,7 @@ BAD = [
     (
         rules.a_librarys_model_names_no_strategy,
         ADAPTER,
-        "from hpctrain.parallel import weight_partition\nweight_partition.NodeShards",
+        "from hpctrain.parallel.data import weight_partition\nweight_partition.NodeShards",
     ),
     (rules.a_librarys_model_names_no_strategy, ADAPTER, "type(plan.partition).__name__ == 'NodeShards'"),
     (rules.strategies_are_named_in_three_files, "job.composition", "x = job.parallel.strategy in ('hogwild',)"),
@@ -105,9 +105,9 @@ def test_the_rule_can_be_broken(rule: rules.Rule, name: str, source: str) -> Non
 def test_folders_may_not_import_each_other(use: str, circles: int) -> None:
     """Though no module imports itself."""
     sources = {
-        "parallel_plan": "from hpctrain.parallel.pipeline.messages import Messages\nclass Plan(Messages): ...",
+        "plan": "from hpctrain.parallel.pipeline.messages import Messages\nclass Plan(Messages): ...",
         "pipeline.messages": "class Messages: ...",
-        "pipeline.stage": f"from hpctrain.parallel.parallel_plan import Plan\n{use}",
+        "pipeline.stage": f"from hpctrain.parallel.plan import Plan\n{use}",
     }
     codebase = Codebase([Module(f"hpctrain.parallel.{name}", source) for name, source in sources.items()])
     assert list(rules.imports_make_no_circle(codebase)) == []
@@ -121,10 +121,10 @@ GOOD = [
     ("models.torch_cnn", "import torch\nfrom hpctrain.arrays import torch_arrays"),
     ("models.cnn", "def f():\n    import torch"),
     ("launch.environment", "import os\nos.environ['A'] = 'b'"),
-    ("parallel.parallel_plan", "def f(group):\n    return len(group) > 1 and group.rank == 1 and group.size > 2"),
-    ("train.step", "from hpctrain.parallel.parallel_plan import Plan\ndef f(group):\n    group.all_reduce(1)"),
+    ("parallel.plan", "def f(group):\n    return len(group) > 1 and group.rank == 1 and group.size > 2"),
+    ("train.step", "from hpctrain.parallel.plan import Plan\ndef f(group):\n    group.all_reduce(1)"),
     (ADAPTER, "from hpctrain.parallel.data.weight_partition import WeightPartition\nx = WeightPartition"),
-    ("submit", "from hpctrain.parallel.parallel_plan import Plan"),
+    ("submit", "from hpctrain.parallel.plan import Plan"),
 ]
 
 
@@ -141,9 +141,9 @@ def codebase_with(name: str, source: str) -> Codebase:
         "layout.blocks": "",
         "arrays.torch_arrays": '"""Arrays."""\nimport torch',
         "comm.mpi": '"""MPI."""\nfrom mpi4py import MPI',
-        "parallel.parallel_plan": '"""Plan."""\ndef f():\n    from hpctrain.comm.mpi import world',
-        "parallel.weight_partition": '"""Partitions."""\nclass WeightPartition(Protocol): ...\nclass NodeShards: ...',
-        "parallel.gradient_sync.ring": '"""A ring."""\nclass Ring: ...',
+        "parallel.plan": '"""Plan."""\ndef f():\n    from hpctrain.comm.mpi import world',
+        "parallel.data.weight_partition": '"""Parts."""\nclass WeightPartition(Protocol): ...\nclass NodeShards: ...',
+        "parallel.data.gradient_sync.ring": '"""A ring."""\nclass Ring: ...',
         name: source,
     }
     return Codebase(

@@ -9,7 +9,7 @@ import pytest
 from hpctrain.errors import MeshError
 from hpctrain.formatting import size
 from hpctrain.job.load import load_parallel
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.plan import main
 
 MLP = ("model.kind=mlp", "model.hidden=[100]", "model.engine=numpy", "optimizer.name=adam", "training.batch_size=64")

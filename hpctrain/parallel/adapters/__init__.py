@@ -9,7 +9,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.memory import is_torch
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.parallel_plan import Plan
+    from hpctrain.parallel.plan import Plan
     from hpctrain.parallel.trainable import Trainable
 
 

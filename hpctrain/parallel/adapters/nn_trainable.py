@@ -26,7 +26,7 @@ from hpctrain.parallel.adapters.nn_buckets import (
 from hpctrain.parallel.adapters.nn_state import NnState
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.memory import StateMemory, private
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
 from hpctrain.parallel.whole_matrices import MatrixPlace, WholeMatrices

@@ -18,7 +18,7 @@ from hpctrain.parallel.adapters.torch_temporary_gradients import (
     Placeholders,
     before_nodes,
 )
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 
 

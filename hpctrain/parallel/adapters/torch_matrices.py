@@ -9,7 +9,7 @@ import torch
 from hpctrain.optim.muon import OfMatrix
 from hpctrain.optim.torch_muon import alone
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.parallel.whole_matrices import MatrixPlace, WholeMatrices
 

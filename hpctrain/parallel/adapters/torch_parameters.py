@@ -15,7 +15,7 @@ from hpctrain.errors import ModelError
 from hpctrain.tracing.torch_deferred_init import random_numbers
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.parallel_plan import Plan
+    from hpctrain.parallel.plan import Plan
 
 PIECE = 2**17
 """Number of elements: an update passes several times over weights, gradients and state, which then stay in the cache.

@@ -40,7 +40,7 @@ from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_temporary_gradients import Placeholders
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import why_not_sharded
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
 

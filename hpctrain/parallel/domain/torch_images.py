@@ -25,7 +25,7 @@ from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
-from hpctrain.parallel.tensor.torch_placed import agree_on
+from hpctrain.parallel.torch_same_samples import agree_on
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 

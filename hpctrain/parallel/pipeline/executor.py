@@ -11,8 +11,8 @@ from itertools import chain
 from typing import Any, Protocol
 
 from hpctrain.errors import HpctrainError
-from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.pipeline.messages import Arrival
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.instructions import (
     Activation,
     Backward,

@@ -1,4 +1,4 @@
-"""Gradients of ranks that compute layers together, and a check that these ranks have the same samples.
+"""Gradients of ranks that compute layers together.
 
 The gradient of a parameter depends on which ranks hold it:
 
@@ -15,11 +15,8 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
-import numpy as np
-
 from hpctrain.collectives.group import Group
-from hpctrain.comm.operation import Op
-from hpctrain.errors import ModelError, SettingsError
+from hpctrain.errors import SettingsError
 from hpctrain.layout.parts import num_holders
 from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.trainable import Trainable
@@ -69,17 +66,3 @@ class TensorGradients:
         to_each = [gradient if first <= rank < first + holders else gradient[:0] for rank in range(self._group.size)]
         own, *others = self._group.all_to_all(to_each)[first : first + holders]
         gradient[...] = sum(others, own)
-
-
-def check_same_samples(group: Group, samples: int, random: int = 0) -> bool:
-    """Compare checksums of the model's inputs, and of the state of random numbers. All ranks of the tensor axis.
-
-    Returns whether the random numbers agree. Raises ModelError, on all of them, if samples differ.
-    """
-    most = group.all_reduce(np.array([samples, -samples, random, -random]), Op.MAX).tolist()
-    if most[0] != -most[1]:
-        raise ModelError(
-            "the ranks of a replica got different samples, but must compute the same: select them with number, "
-            "count = hpctrain.replica(model), as inputs[number::count]"
-        )
-    return bool(most[2] == -most[3])

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
-from zlib import crc32
 
 import torch
 
@@ -22,7 +21,6 @@ from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.tensor.gradients import check_same_samples
 from hpctrain.parallel.tensor.placements import (
     Column,
     Divided,
@@ -40,16 +38,14 @@ from hpctrain.parallel.tensor.torch_placement_findings import (
     DropoutCalls,
     PartialGradients,
     PlacementFindings,
-    random_state,
-    set_random_state,
     share_dropout,
 )
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.parallel.tensor.torch_split_conv import share_channels
 from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
+from hpctrain.parallel.torch_same_samples import agree_on
 from hpctrain.tracing.torch_deferred_init import materialize
-from hpctrain.tracing.torch_pytree import tensors_in
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
 
 _UNDIVIDED_ATTENTION = (
@@ -314,27 +310,6 @@ class PlacedLayers:
     def agree(self, *given: Any) -> None:
         """See `agree_on`. All ranks of the axis."""
         agree_on(self.model, self._group, *given)
-
-
-def checksum(samples: Any) -> int:
-    """A checksum of all inputs of a module."""
-    found = 0
-    for tensor in tensors_in(samples):
-        found = crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data, found)
-    return found
-
-
-def agree_on(model: torch.nn.Module, group: Group, *given: Any) -> None:
-    """Check that these ranks have the same samples, and the same state of random numbers. All of these ranks.
-
-    Raises ModelError, on all of them, if samples differ.
-    """
-    samples = checksum(given)
-    device = next(model.parameters()).device
-    random = random_state(device)
-    drawn = crc32(random.numpy().data) if model.training else 0
-    if not check_same_samples(group, samples, drawn):
-        set_random_state(device, group.broadcast(random))
 
 
 def _take(

@@ -18,6 +18,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.parallel.torch_same_samples import random_state
 
 Cuts = tuple[tuple[int, int] | None, ...]
 """For each call of a layer in a pass: the divided dim of its input, and its whole length; None: not divided."""
@@ -76,19 +77,6 @@ class DropoutCalls:
                 "divided activations: use a separate dropout layer for each call"
             )
         return self._cuts[self._made[state]]
-
-
-def random_state(device: torch.device) -> torch.Tensor:
-    """The state of torch's random number generator on a device."""
-    return torch.cuda.get_rng_state(device) if device.type == "cuda" else torch.get_rng_state()
-
-
-def set_random_state(device: torch.device, state: torch.Tensor) -> None:
-    """The inverse of `random_state`."""
-    if device.type == "cuda":
-        torch.cuda.set_rng_state(state, device)
-    else:
-        torch.set_rng_state(state)
 
 
 def share_dropout(layer: Any, calls: DropoutCalls, axis: TensorAxis) -> Callable[[], None]:

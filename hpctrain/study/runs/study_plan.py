@@ -184,7 +184,7 @@ def _check(job: Job, asked: StudyOptions) -> None:
 
 def _replicas(job: Job, ranks: int) -> int:
     """Number of models that these ranks train in parallel. Raises SettingsError if they do not support the job."""
-    from hpctrain.parallel.parallel_plan import Plan as ParallelPlan
+    from hpctrain.parallel.plan import Plan as ParallelPlan
 
     try:
         axes = ParallelPlan.fit(job.parallel, ranks).axes

@@ -132,8 +132,8 @@ def import_library(engine: str) -> None:
 def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
     import torch
 
-    from hpctrain.models.torch_activation_checkpointing import recompute_activations
     from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+    from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
     from hpctrain.train.engines.torch_engine import TorchEngine
 
     _check_rates(job)

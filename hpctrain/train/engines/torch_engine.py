@@ -12,7 +12,7 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.models.own_model.torch_outputs import check_outputs
+from hpctrain.models.torch_outputs import check_outputs
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.torch_experts import Experts
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass

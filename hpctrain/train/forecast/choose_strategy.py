@@ -20,7 +20,7 @@ from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model

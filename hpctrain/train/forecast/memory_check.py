@@ -26,7 +26,7 @@ from hpctrain.job.unused import missing_kind
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import ModelSize, SizeCheck
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.parallel_plan import Plan, micro_batches_of
+from hpctrain.parallel.plan import Plan, micro_batches_of
 from hpctrain.train.forecast.free_memory import Room, num_gpus_of
 
 _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")

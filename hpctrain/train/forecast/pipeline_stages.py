@@ -13,7 +13,7 @@ from hpctrain.formatting import duration, listed
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.nn.blocks import Blocks
-from hpctrain.parallel.parallel_plan import Plan, micro_batches_of, schedule_of
+from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.placement import Placement
 from hpctrain.schedules.schedule import Schedule

@@ -13,7 +13,7 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.forecast.free_memory import Room
 from hpctrain.train.forecast.memory_check import describe, memory_alone, why_too_large

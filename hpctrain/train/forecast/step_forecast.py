@@ -24,7 +24,7 @@ from hpctrain.nn.blocks import Blocks, build_stage
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
 from hpctrain.train.engines.build_engine import as_learned, import_library, open_blocks

@@ -11,7 +11,7 @@ from hpctrain.data.open import OpenedData
 from hpctrain.job.settings import Job
 from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.engines.build_engine import build_engine
 from hpctrain.train.forecast.block_costs import first_samples, median_seconds

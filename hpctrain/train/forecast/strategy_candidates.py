@@ -13,7 +13,7 @@ from hpctrain.job.limits import STAGES
 from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
-from hpctrain.parallel.parallel_plan import Plan, micro_batches_of
+from hpctrain.parallel.plan import Plan, micro_batches_of
 
 _MOST_PARTS = 4  # maximum number of ranks on several nodes that divide layers, because they wait in each layer
 _SCHEDULES = ("interleaved_1f1b", "zero_bubble", "zb_v")

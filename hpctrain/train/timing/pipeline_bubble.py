@@ -11,7 +11,7 @@ import numpy as np
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.schedules.instructions import Backward, BackwardInput, BackwardWeight, Forward, Pass
 from hpctrain.schedules.simulate import Interval, Simulation, Timeline, Times
 from hpctrain.train.timing.pass_log import PassLog

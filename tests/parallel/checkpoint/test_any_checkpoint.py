@@ -31,7 +31,7 @@ from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir

@@ -19,7 +19,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine

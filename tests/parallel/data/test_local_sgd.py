@@ -21,7 +21,7 @@ from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 pytestmark = pytest.mark.many_cases
 

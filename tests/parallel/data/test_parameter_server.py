@@ -23,7 +23,7 @@ from hpctrain.optim.adam import Adam
 from hpctrain.parallel.data.parameter_server import shards
 from hpctrain.parallel.data.parameter_server.server import Server
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 pytestmark = pytest.mark.many_cases
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {

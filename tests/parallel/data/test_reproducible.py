@@ -20,7 +20,7 @@ from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 pytestmark = pytest.mark.many_cases
 

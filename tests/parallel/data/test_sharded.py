@@ -20,13 +20,13 @@ from hpctrain.job.settings import Model
 from hpctrain.job.settings import Optimizer as OptimizerSettings
 from hpctrain.layout.blocks import block
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.models.torch_activation_checkpointing import recompute_activations
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import BackwardReduceScatter
 from hpctrain.parallel.data.weight_partition import Shards
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 pytestmark = pytest.mark.many_cases
 

@@ -24,7 +24,7 @@ from hpctrain import Group
 from hpctrain.collectives import nodes as nodes_module
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 STRATEGIES = {
     "node_shared": {"strategy": "all_reduce", "gradient_sync": "node_shared"},

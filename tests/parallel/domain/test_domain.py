@@ -28,8 +28,8 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import domain_axis
-from hpctrain.parallel.parallel_plan import Plan
 from hpctrain.parallel.partial_state import PartsByName
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step

@@ -16,7 +16,7 @@ from hpctrain.comm.clocks import clock_offsets
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.schedules.instructions import Forward

@@ -11,7 +11,7 @@ from hpctrain.data.open import open_data
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast.node_model import time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, time_model

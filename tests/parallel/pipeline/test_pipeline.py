@@ -21,7 +21,7 @@ from hpctrain.layout.blocks import blocks as even_blocks
 from hpctrain.models.build import nn_blocks, torch_blocks
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.schedules.placement import Placement
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine

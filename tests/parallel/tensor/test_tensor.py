@@ -32,7 +32,7 @@ from hpctrain.models.build import nn_blocks, torch_blocks
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import tensor_axis
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.trainable import Bucket

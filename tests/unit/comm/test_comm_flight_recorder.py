@@ -225,7 +225,7 @@ def test_a_call_is_the_users_where_a_user_has_a_part_in_it() -> None:
     package = Path(hpctrain.__file__).parent
     assert user_frame(frame_in("/home/me/train.py")).f_code.co_filename == "/home/me/train.py"
     for library in (
-        package / "parallel" / "parallel_plan.py",
+        package / "parallel" / "plan.py",
         "/venv/lib/site-packages/torch/tensor.py",
         Path(os.__file__),
     ):

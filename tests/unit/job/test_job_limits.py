@@ -24,7 +24,7 @@ from hpctrain.job.describe import settings
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.nn.linear import Linear
 from hpctrain.optim.sgd import Sgd
-from hpctrain.parallel.parallel_plan import schedule_of
+from hpctrain.parallel.plan import schedule_of
 
 ROOT = Path(__file__).parents[3]
 FIELDS = {f"{section}.{key}": field for section, key, field in settings()}

@@ -31,7 +31,7 @@ from hpctrain.layout.blocks import block, blocks
 from hpctrain.models.build import nn_blocks
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan, schedule_of
+from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import shards
 from hpctrain.schedules.cut import chunk_ranges
 from hpctrain.train.checkpoint_saver import CheckpointSaver

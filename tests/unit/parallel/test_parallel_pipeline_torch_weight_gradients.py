@@ -10,10 +10,10 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from hpctrain.errors import ModelError
-from hpctrain.models.torch_activation_checkpointing import recompute_activations
 from hpctrain.nn.torch_transformer import Positions
 from hpctrain.parallel.pipeline import torch_weight_gradients
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, _add
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*weight_norm.* is deprecated")
 

@@ -15,7 +15,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.adapters.torch_temporary_gradients import GradientsOfStep, Placeholders
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import WholeState
 

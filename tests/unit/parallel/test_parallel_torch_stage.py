@@ -12,8 +12,8 @@ from torch.utils.checkpoint import checkpoint
 
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.parallel_plan import schedule_of
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
+from hpctrain.parallel.plan import schedule_of
 
 
 class Centred(torch.nn.Module):

@@ -10,8 +10,8 @@ import pytest
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.models.torch_activation_checkpointing import recompute_activations
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine

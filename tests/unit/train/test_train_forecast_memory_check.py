@@ -12,9 +12,9 @@ import pytest
 from hpctrain.errors import DataError, MemoryShortage
 from hpctrain.job.load import load_job
 from hpctrain.models.build import built_in_size
+from hpctrain.models.factory import call_factory
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
-from hpctrain.models.own_model.factory import call_factory
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.build_engine import build_engine, open_blocks
 from hpctrain.train.forecast.block_costs import first_samples
 from hpctrain.train.forecast.free_memory import Room

@@ -17,7 +17,7 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.resume import load

@@ -9,8 +9,8 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Model
 from hpctrain.models.build import build_torch
-from hpctrain.models.torch_activation_checkpointing import recompute_activations
 from hpctrain.nn.torch_dropout import key_dropout
+from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 GPT = {"settings": Model(kind="transformer", layers=3, width=32, heads=2, dropout=0.3), "input_shape": (16,)}
 CNN = {"settings": Model(kind="cnn", channels=[4, 4], hidden=[16], dropout=0.3), "input_shape": (1, 8, 8)}

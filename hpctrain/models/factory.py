@@ -42,7 +42,7 @@ def call_factory(
     """
     import torch
 
-    from hpctrain.models.own_model.torch_weight_count import checked_model
+    from hpctrain.models.torch_weight_count import checked_model
     from hpctrain.tracing.torch_deferred_init import deferred_init
 
     factory = _find(settings.factory)

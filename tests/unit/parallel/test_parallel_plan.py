@@ -6,7 +6,7 @@ import pytest
 
 from hpctrain.errors import MeshError, SettingsError
 from hpctrain.job.load import load_parallel
-from hpctrain.parallel.parallel_plan import Plan
+from hpctrain.parallel.plan import Plan
 
 
 def test_fewer_micro_batches_than_stages_are_refused() -> None:
