@@ -23,7 +23,7 @@ import faulthandler
 import os
 import re
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -147,6 +147,24 @@ def group(world: World) -> Group:
     return world.group
 
 
+@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
+def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
+    """All ranks, on one node (shared memory) or on two (messages)."""
+    yield from _on_nodes(group, request.param)
+
+
+@pytest.fixture
+def apart(group: Group) -> Iterator[Group]:
+    """Each rank on a node of its own: with shard=parameters a weight is there only while it is used."""
+    yield from _on_nodes(group, group.size)
+
+
+@pytest.fixture
+def folder(group: Group, tmp_path: Path) -> Path:
+    """One folder for all ranks: that of rank 0."""
+    return group.comm.gather_objects(tmp_path)[0]
+
+
 @pytest.fixture(scope="session")
 def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """For the jobs of `benchmarks.compositions`: samples of 6 positions, which 4 ranks do not divide."""
@@ -234,6 +252,17 @@ def _judge(config: pytest.Config, report: Report) -> Report:
         os.write(config.stash[STDERR], message.encode())  # in one piece: ranks that fail together stay readable
         everybody.comm.abort(1)
     return report
+
+
+def _on_nodes(group: Group, num_nodes: int) -> Iterator[Group]:
+    # Imported late: `join` sets the number of threads before NumPy is loaded.
+    from support.several_nodes import SeveralNodes
+
+    from hpctrain import Group
+
+    placed = Group(SeveralNodes(group.comm, num_nodes))
+    yield placed
+    placed.close()
 
 
 def _everybody(config: pytest.Config) -> Group:

@@ -30,3 +30,8 @@ def learnable_batch(step: int) -> tuple[torch.Tensor, torch.Tensor]:
 def loss_of(model: torch.nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """The mean over samples."""
     return torch.nn.functional.cross_entropy(model(inputs), targets)
+
+
+def flat(model: torch.nn.Module) -> torch.Tensor:
+    """All weights in one vector."""
+    return torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])

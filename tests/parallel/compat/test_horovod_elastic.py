@@ -36,12 +36,6 @@ def each_commit_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpctrain.compat.horovod.torch_elastic._SHARE_OF_TIME", 1)
 
 
-@pytest.fixture
-def folder(group: Group, tmp_path: Path) -> Path:
-    """The same one for all ranks."""
-    return group.comm.gather_objects(tmp_path)[0]
-
-
 def new_state() -> Any:
     torch.manual_seed(hvd.rank())  # ranks begin with different weights
     model = torch.nn.Linear(4, 2).double()

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from support.leaks import check_nothing_is_left
-from support.small_job import SAMPLES, global_batch, make_model
+from support.small_job import SAMPLES, flat, global_batch, make_model
 
 import hpctrain
 from hpctrain import Group
@@ -43,10 +43,6 @@ def gradients_of(model: torch.nn.Module, size: int, rank: int, step: int) -> Non
     mine = block(SAMPLES, size, rank)
     model.zero_grad()
     torch.nn.functional.cross_entropy(model(inputs[mine]), targets[mine]).backward()
-
-
-def flat(model: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
 
 
 def views(model: torch.nn.Module, vector: torch.Tensor) -> list[torch.Tensor]:

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
-from support.several_nodes import SeveralNodes
-from support.small_job import SAMPLES, learnable_batch, loss_of, make_model
+from support.small_job import SAMPLES, flat, learnable_batch, loss_of, make_model
 
 import hpctrain
 from hpctrain import Group
@@ -24,14 +23,6 @@ from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 
 pytestmark = pytest.mark.many_cases
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node (shared memory) or on two (windows of the library)."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 @pytest.fixture(params=["shared memory", "library"])
@@ -127,10 +118,6 @@ def distributed(
     plan = Plan.build(group, model, optimizer, Parallel(strategy="hogwild", locking=locking), bucket_bytes=100)
     made = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     return plan, made
-
-
-def flat(model: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
 
 
 @pytest.mark.parametrize("locking", ["none", "shard"])

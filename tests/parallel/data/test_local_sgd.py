@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from support.leaks import check_nothing_is_left
-from support.small_job import SAMPLES, global_batch, make_model
+from support.small_job import SAMPLES, flat, global_batch, make_model
 
 import hpctrain
 from hpctrain import Group
@@ -37,10 +37,6 @@ def step_on_its_part(model: torch.nn.Module, optimizer: torch.optim.Optimizer, s
     optimizer.zero_grad()
     torch.nn.functional.cross_entropy(model(inputs[mine]), targets[mine]).backward()
     optimizer.step()
-
-
-def flat(model: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
 
 
 def put(model: torch.nn.Module, weights: torch.Tensor) -> None:

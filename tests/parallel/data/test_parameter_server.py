@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import numpy as np
 import pytest
 import torch
 from support.saved_state import SavedState
-from support.several_nodes import SeveralNodes
 from support.small_job import SAMPLES, learnable_batch, loss_of, make_model
 
 import hpctrain
@@ -38,14 +37,6 @@ OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that hashed keys cut these small models into many."""
     monkeypatch.setattr(shards, "BLOCK", 7)
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def serial_weights(optimizer_name: str, steps: int, clip: float = 0.0) -> list[torch.Tensor]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import pytest
 import torch
-from support.several_nodes import SeveralNodes
 
 import hpctrain
 from hpctrain import Group
@@ -25,14 +24,6 @@ from hpctrain.parallel.plan import Plan
 pytestmark = pytest.mark.many_cases
 
 SAMPLES = (24, 29, 5)  # of the global batches: one that some numbers divide, a prime, and fewer than micro-batches
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 class Passes:

@@ -48,14 +48,6 @@ def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
     placed.close()
 
 
-@pytest.fixture
-def apart(group: Group) -> Iterator[Group]:
-    """Each rank on a node of its own."""
-    placed = Group(SeveralNodes(group.comm, group.size))
-    yield placed
-    placed.close()
-
-
 def make_model(seed: int = 0, dtype: torch.dtype = torch.float64) -> torch.nn.Module:
     """1,399 weights: no world size of the tests but 1 divides them."""
     torch.manual_seed(seed)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import gc
 import weakref
-from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -14,7 +13,6 @@ import pytest
 import torch
 from support import small_job
 from support.leaks import check_nothing_is_left
-from support.several_nodes import SeveralNodes
 from support.small_job import SAMPLES, global_batch, loss_of
 
 import hpctrain
@@ -45,14 +43,6 @@ OTHERS: dict[str, dict[str, Any]] = {
     "overlapped_diloco": {"strategy": "diloco", "sync_every": 2, "overlap": True},
 }
 STRATEGIES = {**ONE_MODEL, **OTHERS}
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def make_model() -> torch.nn.Module:

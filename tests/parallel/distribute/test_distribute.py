@@ -8,7 +8,7 @@ import io
 import math
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -16,7 +16,6 @@ import pytest
 import safetensors.torch
 import torch
 from support.leaks import check_nothing_is_left
-from support.several_nodes import SeveralNodes
 from support.small_job import SAMPLES, global_batch, loss_of
 
 import hpctrain
@@ -36,14 +35,6 @@ OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
     "adam": lambda parameters: torch.optim.Adam(parameters, lr=1e-2),
     "adagrad": lambda parameters: torch.optim.Adagrad(parameters, lr=1e-2),
 }
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def make_model(seed: int = 0) -> torch.nn.Module:

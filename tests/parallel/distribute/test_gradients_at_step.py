@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -43,14 +43,6 @@ MIXED: dict[str, dict[str, Any]] = {
     "gradient tracking": {"strategy": "gossip", "gossip": "gradient_tracking"},
     "local_sgd": {"strategy": "local_sgd", "sync_every": 2},
 }
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def make_model() -> torch.nn.Sequential:

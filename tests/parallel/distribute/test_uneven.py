@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from support.several_nodes import SeveralNodes
 from support.small_job import global_batch, loss_of, make_model
 
 import hpctrain
@@ -29,14 +28,6 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "unread": {"read_gradients": False, "clip_norm": 0.1},
     "unread, replicated": {"read_gradients": False, "clip_norm": 0.1, "gradient_sync": "replicated"},
 }
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def num_batches(rank: int) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -36,14 +36,6 @@ EACH_APART = [
     pytest.param(name, marks=[pytest.mark.mpi(min_size=2)] if APART[name].dedicated_servers else []) for name in APART
 ]
 SHARED = {"node_shared": Parallel(), "shard": Parallel(shard="optimizer")}  # on one node
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    """All ranks, on one node or on two."""
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 class Training:

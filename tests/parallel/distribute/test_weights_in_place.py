@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import nullcontext
 
 import numpy as np
 import pytest
 import torch
-from support.several_nodes import NodesOfOne, SeveralNodes
+from support.several_nodes import NodesOfOne
 
 import hpctrain
 from hpctrain import Group
@@ -19,13 +19,6 @@ from hpctrain.models.build import build_nn
 from hpctrain.optim.build import build_optimizer
 
 Change = Callable[[torch.nn.Module], None]
-
-
-@pytest.fixture(params=[1, 2], ids=["one node", "two nodes"])
-def nodes(group: Group, request: pytest.FixtureRequest) -> Iterator[Group]:
-    placed = Group(SeveralNodes(group.comm, request.param))
-    yield placed
-    placed.close()
 
 
 def make_model() -> torch.nn.Module:

@@ -25,12 +25,6 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archive, "PIECE_BYTES", 300_000)
 
 
-@pytest.fixture
-def folder(group: Group, tmp_path: Path) -> Path:
-    """One folder for all ranks: that of rank 0."""
-    return group.comm.gather_objects(tmp_path)[0]
-
-
 class Job:
     """What the ranks of a job stage: a folder `source` that all of them see, to a folder for each node."""
 

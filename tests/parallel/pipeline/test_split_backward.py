@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from support.several_nodes import SeveralNodes
 
 import hpctrain
 from hpctrain import Group
@@ -26,14 +24,6 @@ MODELS = {
 }
 NUM_PASSES = 3
 SGD = Optimizer(name="sgd")  # others make steps of 1 of gradients that are 0 but for rounding, as those of key biases
-
-
-@pytest.fixture
-def apart(group: Group) -> Iterator[Group]:
-    """Each rank on a node of its own: with shard=parameters no weight is there but when it is used."""
-    placed = Group(SeveralNodes(group.comm, group.size))
-    yield placed
-    placed.close()
 
 
 def make_engine(library: str, kind: str) -> Engine:

@@ -8,13 +8,11 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from support.launches import Finished, Ranks
+from support.run_files import summary
 from support.waiting import has_saved, wait_for
-
-if TYPE_CHECKING:
-    from conftest import Finished, Ranks
 
 JOB = (
     "run.log_every=1",
@@ -23,10 +21,6 @@ JOB = (
     "checkpoint.every_steps=5",
     "model.dropout=0.2",
 )
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 def steps_and_losses(run_dir: Path) -> list[tuple[int, float]]:

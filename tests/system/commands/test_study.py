@@ -7,10 +7,8 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from conftest import Finished
+from support.launches import Finished
 
 STUDY = (sys.executable, "-m", "hpctrain.study")
 TRAINING = (

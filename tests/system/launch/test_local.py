@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from support.launches import Finished, Launched
+from support.run_files import summary
 from support.waiting import has_saved, wait_for
-
-if TYPE_CHECKING:
-    from conftest import Finished, Launched
 
 SHORT = ("training.max_steps=6", "model.engine=numpy", "run.log_every=2", "run.curves=false")
 LONG = ("training.epochs=4000", "model.engine=numpy", "run.log_every=1", "run.curves=false", "checkpoint.every_steps=5")
@@ -26,10 +23,6 @@ def no_mpi(repository: Path) -> dict[str, str]:
     """The environment of a machine without mpi4py."""
     paths = [str(repository / "tests" / "without_mpi"), str(repository), os.environ.get("PYTHONPATH", "")]
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 def ranks_of(running: Launched) -> list[int]:

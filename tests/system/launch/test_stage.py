@@ -9,12 +9,10 @@ import sys
 from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
-
-if TYPE_CHECKING:
-    from conftest import Finished
+from support.launches import Finished
 
 # What the NumPy engine cannot do without, and mpi4py.
 PACKAGES = (

@@ -4,7 +4,6 @@ The wheel is built from the sdist, and that from a copy of the files that git wo
 the checkout would fill gaps too.
 """
 
-import json
 import random
 import re
 import shutil
@@ -17,6 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+from support.run_files import summary
 
 from hpctrain.version import __version__
 
@@ -114,10 +114,6 @@ def houses(tmp_path):
 
 def files_below(folder, prefix):
     return {f"{prefix}/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
-def summary(run):
-    return json.loads((run / "summary.json").read_text())
 
 
 def test_the_wheel_has_the_files_of_the_checkout(wheel, source):

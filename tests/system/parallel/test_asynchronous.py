@@ -9,17 +9,14 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from support.launches import Launched
 
 from hpctrain.comm.flight_log import read
 from hpctrain.run_dir.run_dir import RunDir
-
-if TYPE_CHECKING:
-    from conftest import Launched
 
 JOB = (
     "model.engine=numpy",

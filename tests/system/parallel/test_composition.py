@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.run_files import summary
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells, table
@@ -50,10 +50,6 @@ CONTINUED = {  # besides every strategy by itself
 def job(run_dir: Path, steps: int, overrides: Iterable[str]) -> list[str]:
     averages = [SOON] if AVERAGING & {*overrides} else []
     return [*JOB, *averages, f"run.dir={run_dir}", f"training.max_steps={steps}", *overrides]
-
-
-def summary(run_dir: Path) -> dict[str, Any]:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+from support.run_files import summary
+
 JOB = (
     "model.engine=numpy",
     "run.curves=false",
@@ -15,10 +17,6 @@ JOB = (
     "parallel.overlap=true",
     "parallel.compression=top_k",
 )
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 def test_a_run_goes_on_with_an_average_under_way(launch: Callable, train_all: Callable, tmp_path: Path) -> None:

@@ -9,13 +9,10 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from support.launches import Finished
 from support.waiting import has_saved, wait_for
-
-if TYPE_CHECKING:
-    from conftest import Finished
 
 JOB = ("model.engine=numpy", "training.epochs=400", "run.log_every=1", "run.curves=false", "checkpoint.every_steps=5")
 

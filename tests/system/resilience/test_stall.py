@@ -10,13 +10,10 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from support.launches import Finished
 from support.waiting import has_saved, wait_for
-
-if TYPE_CHECKING:
-    from conftest import Finished
 
 SCRIPT = """
 import ctypes, os, signal, sys, tempfile, time

@@ -10,14 +10,12 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from support.launches import Finished, Launched
+from support.run_files import summary
 
 from hpctrain.comm.flight_log import read
-
-if TYPE_CHECKING:
-    from conftest import Finished, Launched
 
 JOB = ("model.engine=numpy", "training.dtype=float64", "run.log_every=1", "run.curves=false")
 SHORT = (*JOB, "training.max_steps=6")
@@ -48,10 +46,6 @@ def final_alone(launch: Callable[..., Finished], tmp_path: Path) -> dict[str, fl
     done = launch("python", "-m", "hpctrain.train", f"run.dir={tmp_path}/alone", *SHORT, timeout=SECONDS)
     assert done.returncode == 0
     return summary(tmp_path / "alone")["final"]
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 def assert_trained_as_alone(run_dir: Path, ranks: int, final_alone: dict[str, float]) -> None:

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import getpass
-import json
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
-
-if TYPE_CHECKING:
-    from conftest import Finished, Launched
+from support.launches import Finished, Launched
+from support.run_files import summary
 
 SECONDS = 120.0  # for one job on a very busy machine; a quiet one needs five
 TWO_RANKS = ("--ranks-per-node", "2", "--time", "10")
@@ -44,10 +41,6 @@ def submit(
 def command(launch: Callable[..., Finished], cluster: dict[str, str], tmp_path: Path) -> Callable[..., Finished]:
     """Run one of Slurm's commands."""
     return lambda *words: launch(*words, env=cluster, cwd=tmp_path, timeout=SECONDS)
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 def wait_until(condition: Callable[[], bool], launched: Launched) -> None:

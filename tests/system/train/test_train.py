@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.run_files import summary
 
 from hpctrain import load_model
 from hpctrain.data.order import hold_out
@@ -31,10 +32,6 @@ SUMMARY_KEYS = {
     "weights_sha256",
 }
 SHORT = ("training.max_steps=6", "model.engine=numpy", "run.log_every=2", "run.curves=false")
-
-
-def summary(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
 
 
 @pytest.mark.parametrize(
