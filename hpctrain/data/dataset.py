@@ -185,7 +185,7 @@ class Dataset:
 
     def part(self, domain: DomainPart) -> Dataset:
         """The same samples, of which `read` returns only that part."""
-        return replace(self, reader=self.reader.part(domain))
+        return self if domain.takes_whole else replace(self, reader=self.reader.part(domain))
 
     def mine(self, ids: Indices, share: slice) -> Indices:
         """The samples of a global batch that this rank computes, in the order of the batch.

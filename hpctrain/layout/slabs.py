@@ -41,6 +41,7 @@ class DomainPart:
         width_axes: number of input axes after that of the rows: 1 for images, 0 for sequences.
         gives_rows: whether the outputs are rows.
         features: on the tensor axis, the elements of each flattened sample that are its inputs; empty: all.
+        takes_whole: whether the model takes whole samples and selects its rows itself, as a user's module does.
     """
 
     rank: int = 0
@@ -50,10 +51,15 @@ class DomainPart:
     width_axes: int = 1
     gives_rows: bool = False
     features: range = range(0)
+    takes_whole: bool = False
 
     def samples(self, number: int) -> slice:
         """Of a batch with this `number` of samples, those whose outputs this rank has."""
         return slice(0, number) if self.gives_rows else block(number, self.size, self.rank)
+
+    def keyed(self, number: int) -> slice:
+        """Of a batch with this `number` of samples, those that the dropout layers of this rank get."""
+        return slice(0, number) if self.takes_whole else self.samples(number)
 
     @property
     def share(self) -> float:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 
@@ -32,7 +33,12 @@ class _Operated(torch.autograd.Function):
 
 
 def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
-    """Apply `operator` to an activation, and its transpose to the gradient in the backward pass."""
+    """Apply `operator` to an activation, and its transpose to the gradient in the backward pass.
+
+    A `TorchFunctionMode`, such as that of the domain axis, sees it as one function.
+    """
     if operator == Operator():
         return x
+    if has_torch_function_unary(x):
+        return handle_torch_function(apply_operator, (x,), operator, x)  # type: ignore[no-any-return]
     return _Operated.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]

@@ -272,7 +272,7 @@ class LossChunks(TorchChunks):
     def __init__(self, model: torch.nn.Module, layers: SharedLayers | None = None) -> None:
         """`layers`: the layers of the model that ranks divide."""
         if isinstance(layers, SharedImages):
-            super().__init__(model, {0: layers.compute}, layers.part)
+            super().__init__(model, layers.chunks, layers.part)
         else:
             super().__init__(model, model.chunks if isinstance(model, TorchStage) else {0: partial(call_with, model)})
         self._weight_gradients = model.weight_gradients if isinstance(model, TorchStage) else None
@@ -289,7 +289,7 @@ class LossChunks(TorchChunks):
         own = self._domain.samples(len(its.batch))
         targets, num_samples = each_tensor(its.batch.targets, itemgetter(own)), len(its.batch.ids[own])
         if not num_samples:  # other ranks have the samples, and wait for this one in the backward pass
-            its.result = its.result.sum()
+            its.result = sum(output.sum() for output in tensors_in(its.result))  # type: ignore[assignment]
             return 0.0, 0.0, 0.0
         is_first = its.batch.ids[0] == 0 and self._domain.rank == 0
         unlike_sum = self._check(its.result, targets, num_samples, its.batch) if is_first else (0.0, 0.0)

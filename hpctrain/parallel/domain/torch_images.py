@@ -7,7 +7,7 @@ ranks can be summed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
@@ -83,12 +83,14 @@ class SharedImages:
         model: the module, which is not changed.
         part: which samples' outputs this rank gets.
         cut: of the inputs.
+        chunks: functions that compute this rank's chunks of the module, by their numbers.
     """
 
     def __init__(self, model: torch.nn.Module, cut: DividedInputs, axis: DomainAxis, group: Group) -> None:
         """`group`: the ranks of the axis."""
         self.model, self.cut = model, cut
-        self.part = DomainPart(group.rank, group.size)
+        self.part = DomainPart(group.rank, group.size, takes_whole=True)
+        self.chunks: Mapping[int, Callable[[Any], Any]] = {0: self.compute}
         self._group, self._axis = group, axis
         self._may_call = False
         self._hook: Any = None

@@ -103,7 +103,7 @@ class TorchChunks:
 
     def forward(self, batch: Any, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
-        ids = torch.from_numpy(batch.ids[self._domain.samples(len(batch))]).to(self._torch_device)
+        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))]).to(self._torch_device)
         key_dropout(self._dropouts, batch.epoch, ids)
         if inputs is None:
             return TorchPass(batch, ids, None, self._chunks[chunk](self.first_inputs(batch)))

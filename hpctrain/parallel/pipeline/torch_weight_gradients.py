@@ -24,6 +24,7 @@ from torch.autograd.function import once_differentiable
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
+from hpctrain.parallel.domain.torch_rows import rows_of
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""
@@ -97,7 +98,7 @@ class WeightGradients:
     def _forward(self, layer: Any, input: torch.Tensor) -> torch.Tensor:
         """Same as the layer, but autograd keeps other data."""
         is_plain = layer.weight.is_leaf and not torch.is_autocast_enabled(input.device.type)
-        if torch.is_grad_enabled() and is_plain:
+        if torch.is_grad_enabled() and is_plain and not rows_of(input):  # the formulas know no neighbouring rows
             return _Call.apply(self, layer, input, layer.weight, getattr(layer, "bias", None))  # type: ignore[no-any-return,no-untyped-call]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
 

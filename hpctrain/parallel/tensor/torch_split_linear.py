@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch.autograd.function import once_differentiable
+from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
@@ -114,9 +115,15 @@ class SplitLinear(torch.nn.Linear):
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """From (n, ..., inputs) to (n, ..., outputs), as many as this rank has of them."""
         weight = self.weight.T if self._is_transposed else self.weight
-        product = _Product.apply(input, weight, self._before)  # type: ignore[no-untyped-call]
-        product = apply_operator(self._after, product)
+        product = apply_operator(self._after, split_linear(input, weight, self._before))
         return product if self.bias is None else product + apply_operator(self._of_bias, self.bias)
+
+
+def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:
+    """`_Product` as one function for a `TorchFunctionMode`: the domain axis treats it like torch's `linear`."""
+    if has_torch_function_unary(x):
+        return handle_torch_function(split_linear, (x,), x, weight, before)  # type: ignore[no-any-return]
+    return _Product.apply(x, weight, before)  # type: ignore[no-any-return,no-untyped-call]
 
 
 class _Product(torch.autograd.Function):
