@@ -452,7 +452,7 @@ def without(name: str) -> dict[str, Any]:
 def test_placements_that_do_not_meet_are_refused(
     group: Group, placements: dict[str, Any], multi_query: bool, message: str
 ) -> None:
-    """On all ranks, and the model is as it was. Others: tests/unit/parallel/test_parallel_tensor_check.py."""
+    """On all ranks, and the model is as it was. Others: test_parallel_tensor_torch_placement_check.py."""
     model, optimizer = make(multi_query=multi_query)
     before = tensors(model, optimizer)
     size = next(its for its in (2, 3, 5, 7) if group.size % its == 0)

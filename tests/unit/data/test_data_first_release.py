@@ -1,4 +1,4 @@
-"""The rules by which the first release read data; tests/system/test_releases.py continues its runs."""
+"""The rules by which the first release read data; tests/system/checkpoint/test_releases.py continues its runs."""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.processes import runs
 
 from hpctrain.comm.local.memory import LocalProcess
 from hpctrain.errors import EnvironmentProblem
@@ -110,14 +111,6 @@ def test_what_a_failing_job_has_started_ends_with_it(tmp_path: Path, monkeypatch
     deadline = time.monotonic() + 60
     while runs(int((tmp_path / "told").read_text())):  # it was told to end, and may take a moment
         assert time.monotonic() < deadline
-
-
-def runs(pid: int) -> bool:
-    """Whether that process is there, and not only waits to be taken leave of."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 @pytest.mark.parametrize(

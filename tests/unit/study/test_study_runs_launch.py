@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from made_runs import asked, plan_of
+from support.processes import runs
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.load import load_job
@@ -22,14 +23,6 @@ from hpctrain.study.runs.launch import (
     launch,
     settings_of_launch,
 )
-
-
-def runs(pid: int) -> bool:
-    """Whether there is that process, and it has not ended."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
 
 
 def test_output_and_exit_code_are_kept(tmp_path: Path) -> None:
