@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from math import prod
 from typing import Any, Literal, TypeVar
+from weakref import ref
 from zlib import crc32
 
 import numpy as np
@@ -14,34 +16,53 @@ from hpctrain.arrays.library import bits_of, dtype_name, gpu_arrays_of, host_buf
 from hpctrain.collectives import array_steps
 from hpctrain.collectives.all_reduce import agreed_thresholds
 from hpctrain.collectives.all_reduce.reducer import AllReducer
-from hpctrain.collectives.asynchronous import USER_TAGS, AsynchronousCalls, any_length, one_for_each
+from hpctrain.collectives.array_steps import ArrayCall, ArraySteps
 from hpctrain.collectives.broadcast.hierarchical import broadcast_on_nodes
-from hpctrain.collectives.calls import NOTHING, Calls, PayloadInfo, RecordedCommunicator
+from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, PayloadInfo, RecordedCommunicator
+from hpctrain.collectives.compared import compare
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.cuda_aware import Prove, unproved
+from hpctrain.collectives.matched import SHORT_BYTES
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
 from hpctrain.collectives.nodes import Nodes
-from hpctrain.collectives.operands import check_colors, check_members, check_readable, check_writable
+from hpctrain.collectives.operands import (
+    any_length,
+    check_colors,
+    check_members,
+    check_readable,
+    check_writable,
+    one_for_each,
+)
 from hpctrain.collectives.shared_arrays import SharedArrays, checked
 from hpctrain.collectives.tuning.tuning import Tuning
-from hpctrain.comm.background import BackgroundWorker
-from hpctrain.comm.communicator import Communicator
-from hpctrain.comm.flight_recorder import FlightRecorder
+from hpctrain.comm.background import BackgroundWorker, Task
+from hpctrain.comm.communicator import Communicator, Request, Steps, steps_of
+from hpctrain.comm.flight_log import NOBODY
+from hpctrain.comm.flight_recorder import Call, FlightRecorder
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import Solo
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.deprecated import RenamedAttribute
+from hpctrain.errors import CommunicationError
 
 T = TypeVar("T")
+V = TypeVar("V")
+
+USER_TAGS = 1024
+"""Smaller tags are reserved for algorithms, so a message of the user is never mistaken for part of a collective."""
 
 
-class Group(AsynchronousCalls):
+class Group:
     """Some ranks of the job, including this one.
 
     Arrays are NumPy arrays, CuPy arrays or torch tensors, of any shape. All ranks of the group must call each
     collective, in the same order, and with arrays of the same shape and dtype unless stated otherwise. If ranks call
     different ones, all of them raise CommunicationError. If a rank calls none, they wait; if only some use the
     asynchronous form, the job ends within seconds (see `init`).
+
+    The `..._async` methods return a request: `wait()` returns the result of the blocking method, or raises its error;
+    `test()` returns whether `wait()` would return at once. Until then, do not use an array that is written; one that is
+    only read is copied first, so you do not have to wait for a message that was sent. Ranks may wait in any order.
 
     Attributes:
         rank, size: number of this rank in the group, and the number of ranks.
@@ -102,7 +123,8 @@ class Group(AsynchronousCalls):
             None if parent is None else parent._shared_arrays,
             is_alone=self.size == self.num_nodes,
         )
-        self._receives = defaultdict(deque)
+        # by sender and tag: see `receive_labelled`
+        self._receives: defaultdict[tuple[int, int], deque[object]] = defaultdict(deque)
         self._device_paths = DevicePaths(self.nodes, self.traffic, self._allocate_shared, prove, device_path)
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
@@ -212,6 +234,80 @@ class Group(AsynchronousCalls):
         with self.calls.collective("barrier", NOTHING):
             self.nodes.group_barrier()
 
+    def all_reduce_async(self, array: Any, op: str | Op = Op.SUM, *, compare: bool = True) -> GroupRequest[Any]:
+        """Start an all-reduce in place: `wait()` returns `array`.
+
+        With compare=False, ranks do not compare their arrays first. Under MPI a short array then takes a fraction of
+        the time, but results are undefined if ranks have arrays of different sizes or types.
+        """
+        operation = Op.named(op)
+        check_writable("all_reduce_async", array)
+        self._shared_arrays.check_private("all_reduce_async", array)
+        with self.calls.collective("all_reduce_async", array, operation) as call:
+            steps = self._all_reduce_steps(array, operation, compare=compare)
+        return self._started(call, "all_reduce", array, steps)
+
+    def reduce_scatter_async(self, array: Any, op: str | Op = Op.SUM) -> GroupRequest[Any]:
+        """Start `reduce_scatter`: `wait()` returns this rank's block."""
+        operation = Op.named(op)
+        check_readable("reduce_scatter_async", array)
+        with self.calls.collective("reduce_scatter_async", array, operation) as call:
+            words = _words("reduce_scatter", array, operation.value)
+            steps = self._compared(words, lambda channel: array_steps.reduce_scatter(channel, array, operation))
+        return self._started(call, "reduce_scatter", array, steps)
+
+    def all_gather_async(self, array: Any) -> GroupRequest[Any]:
+        """Start `all_gather`: `wait()` returns the arrays of all ranks."""
+        payload = any_length("all_gather_async", array)
+        with self.calls.collective("all_gather_async", payload) as call:
+            steps = self._compared("all_gather_async", lambda channel: array_steps.all_gather(channel, array))
+        return self._started(call, "all_gather", payload, steps)
+
+    def all_to_all_async(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> GroupRequest[list[Any]]:
+        """Start `all_to_all`: `wait()` returns the arrays received from all ranks."""
+        payload = one_for_each("all_to_all_async", arrays, self.size)
+        with self.calls.collective("all_to_all_async", payload) as call:
+            words = "all_to_all_async" + (" with lengths" if len(lengths) else "")
+            channel = self.nodes.channel_of_call()
+            first = _compare_lengths(channel, words, surplus(self.rank, arrays, lengths))
+            steps = array_steps.all_to_all(channel, arrays, lengths).after(first)
+        return self._started(call, "all_to_all", payload, steps)
+
+    def broadcast_async(self, array: Any, root: int = 0) -> GroupRequest[Any]:
+        """Start `broadcast`: `wait()` returns `array`."""
+        self._check_rank(root)
+        check_writable("broadcast_async", array)
+        with self.calls.collective("broadcast_async", array, root=root) as call:
+            words = _words("broadcast", array, f"from rank {root}")
+            steps = self._compared(words, lambda channel: array_steps.broadcast(channel, array, root))
+        return self._started(call, "broadcast", array, steps)
+
+    def barrier_async(self) -> GroupRequest[None]:
+        """Start `barrier`: `wait()` returns when all ranks have started it."""
+        with self.calls.collective("barrier_async", NOTHING) as call:
+            steps = ArraySteps(compare(self.nodes.channel_of_call(), "barrier_async"), lambda _: None)
+        return self._started(call, "barrier", NOTHING, steps)
+
+    def send_async(self, array: Any, dest: int, tag: int = 0) -> GroupRequest[None]:
+        """Start `send`; rank `dest` calls `recv` or `recv_async`."""
+        self._check_rank(dest)
+        check_readable("send_async", array)
+        with self.calls.message("send_async", array, dest) as call:
+            steps = array_steps.send(self.comm, array, dest, USER_TAGS + tag)
+        return self._started(call, "send", array, steps, dest)
+
+    def recv_async(self, array: Any, source: int, tag: int = 0) -> GroupRequest[Any]:
+        """Start `recv`: `wait()` returns `array`. Messages of one sender and tag arrive in the order of these calls."""
+        self._check_rank(source)
+        check_writable("recv_async", array)
+        with self.calls.message("recv_async", array, source) as call:
+            steps = array_steps.recv(self.comm, array, source, USER_TAGS + tag, self._receives[source, tag])
+        return self._started(call, "recv", array, steps, source)
+
+    def run_in_background(self, name: str, steps: Steps[T]) -> Task[T]:
+        """Run an algorithm while this rank computes, with a channel of `nodes`; a wait for it is recorded as `name`."""
+        return self.worker.start(steps, partial(self.calls.piece, name))
+
     def split(self, color: int, key: int = 0) -> Group:
         """The group of the ranks that pass the same `color`, from 0, ordered by (key, rank).
 
@@ -228,14 +324,6 @@ class Group(AsynchronousCalls):
         check_members(ranks, self.rank, self.size)
         with self.calls.piece("create_group"):
             return self._part(self.comm.create_group(ranks))
-
-    def _part(self, comm: Communicator) -> Group:
-        """The group of the ranks of `comm`, a subset of this group. All of them must call."""
-        part = Group(comm, self.tuning, self.calls.recorder, self._prove, self._device_paths.chosen, self)
-        part.traffic.on_timed = self.traffic.add
-        if self.calls.checked:
-            part.check_calls()
-        return part
 
     def alone(self) -> Group:
         """The group of this rank only, which sends nothing. Any rank may call this."""
@@ -290,6 +378,53 @@ class Group(AsynchronousCalls):
         self.nodes.close()
         self.comm.close()
 
+    def _all_reduce_steps(self, array: Any, op: Op, *, compare: bool) -> ArrayCall[Any]:
+        if compare:
+            words = _words("all_reduce", array, op.value)
+            return array_steps.compared_all_reduce(self.nodes.channel_of_call(), array, op, words)
+        # Open MPI's MPI_Iallreduce on 2 or 3 ranks sends everything to one of them and back: half as fast as a ring.
+        by_ring = self.comm.native is None or (self.num_nodes > 1 and array.nbytes > SHORT_BYTES)
+        return array_steps.all_reduce(self.nodes.channel_of_call() if by_ring else self.comm, array, op)
+
+    def _compared(self, words: str, steps: Callable[[Communicator], ArraySteps[V, T]]) -> ArraySteps[V, T]:
+        """The steps on a new channel, after all ranks have started a call with the same `words`."""
+        channel = self.nodes.channel_of_call()
+        return steps(channel).after(compare(channel, words))
+
+    def _started(
+        self, call: Call, name: str, payload: Payload, of_arrays: ArrayCall[T], peer: int = NOBODY
+    ) -> GroupRequest[T]:
+        started = self._start(of_arrays) if peer == NOBODY else of_arrays.start(self.worker)
+        number = self.calls.number if peer == NOBODY else 0
+        recorded = partial(self.calls.wait, name, payload, number, peer)
+        return GroupRequest(call, recorded, started, of_arrays.result, self.worker)
+
+    def _start(self, of_arrays: ArrayCall[Any]) -> Request:
+        """Start it; a collective waits for the one that has used its channel before, which may still be in progress."""
+        if not isinstance(of_arrays, ArraySteps):
+            return of_arrays.start(self.worker)
+        calls = self.nodes.last_calls
+        before = calls[0]() if len(calls) == calls.maxlen else None
+        if before is not None and not before.has_ended:
+            of_arrays = of_arrays.after(steps_of(before))
+        task = of_arrays.start(self.worker)
+        calls.append(ref(task))
+        return task
+
+    def _check_rank(self, rank: int) -> None:
+        if not 0 <= rank < self.size:
+            raise CommunicationError(
+                f"there is no rank {rank} in a group of {self.size}: ranks are 0 to {self.size - 1}"
+            )
+
+    def _part(self, comm: Communicator) -> Group:
+        """The group of the ranks of `comm`, a subset of this group. All of them must call."""
+        part = Group(comm, self.tuning, self.calls.recorder, self._prove, self._device_paths.chosen, self)
+        part.traffic.on_timed = self.traffic.add
+        if self.calls.checked:
+            part.check_calls()
+        return part
+
     def _allocate_shared(self, num_bytes: int) -> np.ndarray:
         numbers = np.dtype(np.uint8)
         return self.nodes.on_all_nodes(lambda: self._shared_arrays.make(self.node_comm, (num_bytes,), numbers, "rank"))
@@ -298,3 +433,14 @@ class Group(AsynchronousCalls):
         """A description of an array's position in shared memory, the same on all ranks; "" for other arrays."""
         found = self._shared_arrays.find(array)
         return f"shared array {found[0].number} at byte {found[1]}" if found else ""
+
+
+def _compare_lengths(comm: Communicator, words: str, total: np.ndarray) -> Steps[None]:
+    """`compare`, which also adds up the `surplus` of all ranks in `total`."""
+    yield from compare(comm, words, total)
+    check_surplus(total)
+
+
+def _words(call: str, array: Any, how: str) -> str:
+    """What must be the same on all ranks, e.g. "all_reduce_async(sum) of 10 float32"."""
+    return f"{call}_async({how}) of {prod(array.shape)} {dtype_name(array.dtype)}"

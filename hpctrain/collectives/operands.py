@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import ArrayLibrary, library_of
+from hpctrain.collectives.array_steps import shape_but_length
+from hpctrain.collectives.calls import PayloadInfo
 from hpctrain.errors import CommunicationError
 
 _MOST_COLOR = 2**31 - 1  # of MPI, as the largest key
@@ -34,6 +36,21 @@ def check_writable(call: str, array: Any) -> ArrayLibrary:
         )
     library.mark_changed(array)
     return library
+
+
+def any_length(call: str, array: Any) -> PayloadInfo:
+    """Description of an input of all_gather: lengths of the first axis may differ."""
+    check_readable(call, array)
+    return PayloadInfo(array.dtype, array.nbytes, shape_but_length(array))
+
+
+def one_for_each(call: str, arrays: Sequence[Any], size: int) -> PayloadInfo:
+    """Description of the inputs of all_to_all: lengths may differ, and there is one array for each of `size` ranks."""
+    if len(arrays) != size:
+        raise CommunicationError(f"{call}: {len(arrays)} arrays for {size} ranks")
+    for array in arrays:
+        check_readable(call, array)
+    return PayloadInfo(arrays[0].dtype, sum(array.nbytes for array in arrays))
 
 
 def check_colors(gathered: Sequence[tuple[Any, Any]]) -> None:

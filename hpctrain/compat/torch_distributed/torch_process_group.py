@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import torch
-from torch.distributed import DistBackendError, Work
+from torch.distributed import DistBackendError, ProcessGroup, Work
 
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NOT_OPEN, NodeCollectives, OpenArray
@@ -18,7 +18,6 @@ from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_buckets import Buckets
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin
 from hpctrain.compat.torch_distributed.torch_collectives import TensorCollectives, Tensors
-from hpctrain.compat.torch_distributed.torch_described_group import DescribedGroup
 from hpctrain.compat.torch_distributed.torch_messages import MessageCollectives
 from hpctrain.compat.torch_distributed.torch_operands import (
     Operand,
@@ -45,19 +44,26 @@ Lists = Sequence[Tensors]
 Gathered = tuple[Sequence[Operand], Tensors, torch.Tensor]
 """The destination of the tensors of all ranks, their memory, and this rank's own tensor."""
 
+_ProcessGroup: Any = ProcessGroup  # torch's stubs list overloads that exist only in C++
 _SECONDS_TO_END = 1.0  # time in which other ranks may also close the group
 
 
-class HpctrainProcessGroup(DescribedGroup):
+class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
     """Implements `torch.distributed.ProcessGroup` on the ranks of a `Group`, which is used for nothing else.
 
     Methods have the names and arguments of torch's own, those before its renames of 2026 and those after. All ranks
     call collectives in the same order; if their calls differ, each gets DistBackendError.
+
+    Attributes:
+        group: its ranks.
     """
 
     def __init__(self, group: Group, background: Background, timeout: timedelta, backend: str) -> None:
-        """All ranks of `group`. An operation that takes longer than `timeout` fails."""
-        super().__init__(group, backend)
+        """All ranks of `group`. An operation that takes longer than `timeout` fails. `backend` is its name."""
+        super().__init__(group.rank, group.size)
+        self.group = group
+        self._backend = backend
+        self._name = self._description = ""
         self._background = background
         self._timeout = timeout
         self._collectives: TensorCollectives = (
@@ -71,6 +77,54 @@ class HpctrainProcessGroup(DescribedGroup):
         self._leaving: Task[None] | None = None
         if group.comm.native is not None:  # without MPI the others notice that a rank has ended
             background.leaves.add(self.leave)
+
+    def getRank(self) -> int:
+        """This rank in the group."""
+        return self.group.rank
+
+    def getSize(self) -> int:
+        """Number of ranks."""
+        return self.group.size
+
+    def getBackendName(self) -> str:
+        """The name that was passed to `init_process_group`."""
+        return self._backend
+
+    def _get_backend_name(self) -> str:
+        """Used by torch to decide whether tensors are on CPUs: it knows one backend for these, else searches for a
+        GPU.
+        """
+        return self._backend if torch.cuda.is_available() else "gloo"
+
+    def getGroupName(self) -> str:
+        """Its key in torch's registry."""
+        return self._name
+
+    def setGroupName(self, name: str) -> None:
+        """Called once."""
+        self._name = name
+
+    def getGroupDesc(self) -> str:
+        """A description of its purpose."""
+        return self._description
+
+    def setGroupDesc(self, description: str) -> None:
+        """Called once."""
+        self._description = description
+
+    def _get_backend(self, device: torch.device) -> Self:
+        """This object, for every device."""
+        return self
+
+    get_backend = _get_backend
+
+    supports_splitting = supports_coalescing = False  # attributes that torch reads from a backend
+    supports_window = supports_reconfigure = False  # and from a group
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """The devices whose tensors it accepts, used by checkpoints."""
+        return [torch.device("cpu"), *([torch.device("cuda")] if torch.cuda.is_available() else [])]
 
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
         """Combine each tensor over all ranks, in place. Sparse ones are summed."""
