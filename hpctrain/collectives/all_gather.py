@@ -53,3 +53,13 @@ def all_gather_steps(
         if after is not None:
             after(*place)
     yield from departures
+
+
+def all_gather_text_steps(comm: Communicator, text: str) -> Steps[list[str]]:
+    """The texts of all ranks, of any length, in rank order. All ranks."""
+    own = np.frombuffer(bytearray(text.encode()), np.uint8)
+    lengths = np.full((comm.size, 1), own.size, np.int64)
+    yield from all_gather_steps(comm, [[row] for row in lengths])
+    texts = [own if rank == comm.rank else np.empty(length, np.uint8) for rank, length in enumerate(lengths[:, 0])]
+    yield from all_gather_steps(comm, [segments(part) for part in texts])
+    return [part.tobytes().decode() for part in texts]

@@ -17,12 +17,11 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, library_of
+from hpctrain.collectives.agreement import SHORT_BYTES, require_same_call
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.collectives.broadcast import broadcast_steps
-from hpctrain.collectives.compared import compare
-from hpctrain.collectives.matched import SHORT_BYTES
 from hpctrain.collectives.messages import (
     exchange_lengths,
     exchange_lengths_pairwise,
@@ -139,12 +138,12 @@ def all_reduce(comm: Communicator, array: Any, op: Op) -> ArrayCall[Any]:
 
 
 def compared_all_reduce(comm: Communicator, array: Any, op: Op, call: str) -> ArraySteps[None, Any]:
-    """In place, after `compare`, which raises CommunicationError on all ranks if their `call` differs. All ranks."""
+    """In place, after `require_same_call`, with which a short array travels. All ranks."""
     buffer, result = _combined_in_place(comm, array, op)
     flat = buffer.reshape(-1)
     if flat.nbytes <= SHORT_BYTES:
-        return ArraySteps(compare(comm, call, flat, op.pairwise), result)
-    return ArraySteps(ring_steps(comm, flat, op.pairwise), result).after(compare(comm, call))
+        return ArraySteps(require_same_call(comm, call, flat, op.pairwise), result)
+    return ArraySteps(ring_steps(comm, flat, op.pairwise), result).after(require_same_call(comm, call))
 
 
 def reduce_scatter(comm: Communicator, array: Any, op: Op) -> ArraySteps[None, Any]:

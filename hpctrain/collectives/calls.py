@@ -11,11 +11,11 @@ from types import CodeType, FrameType
 from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 from hpctrain.arrays.library import dtype_name
-from hpctrain.collectives.agreement import Agreement
+from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.comm.background import BackgroundWorker, Task
 from hpctrain.comm.call_site import common_frame, user_frame, where
-from hpctrain.comm.communicator import Communicator, Request, steps_of
+from hpctrain.comm.communicator import Communicator, Request, run, steps_of
 from hpctrain.comm.flight_log import NOBODY, TRAINING, words_of
 from hpctrain.comm.flight_recorder import Call, FlightRecorder
 from hpctrain.comm.operation import Op
@@ -24,6 +24,7 @@ from hpctrain.errors import CommunicationError
 
 T = TypeVar("T")
 
+_DIFFERENT = "all ranks of a group must call the same collective from the same line, but they do not"
 _MOST_WORDS = 1024  # programs may create new code objects repeatedly
 
 Key = tuple[str, Any, str | None, int, int]
@@ -84,20 +85,20 @@ class Calls:
         # The texts are stored with their code object: while it exists, no other object can have the identity in the
         # key.
         self._words: BoundedCache[Key, tuple[bytes, CodeType]] = BoundedCache(_MOST_WORDS)
-        self._agreement: Agreement | None = None
+        self._check_comm: Communicator | None = None
         self._place: Callable[[Any], str]
 
     @property
     def checked(self) -> bool:
         """Whether ranks compare each collective before it runs."""
-        return self._agreement is not None
+        return self._check_comm is not None
 
     def check(self, comm: Communicator, place: Callable[[Any], str]) -> None:
         """From now on compare each collective on all ranks, with `comm`, which is used for nothing else. All ranks.
 
         `place` describes the position of an array in shared memory, with the same text on all ranks.
         """
-        self._agreement = Agreement(comm)
+        self._check_comm = comm
         self._place = place
 
     def collective(
@@ -118,8 +119,8 @@ class Calls:
         words = self.words(name, payload.dtype, frame, op)
         number = self.number = self.number + 1
         call = self._begin_operation(number, payload.nbytes, root, words, self.traffic)
-        if self._agreement is not None:
-            self._agree(self._agreement, call, frame, (name, payload, op, root, algorithm, out))
+        if self._check_comm is not None:
+            self._compare(self._check_comm, call, frame, (name, payload, op, root, algorithm, out))
         return call
 
     def message(self, name: str, payload: Payload, peer: int) -> Call:
@@ -162,8 +163,8 @@ class Calls:
     def close(self) -> None:
         """Release the communicator of the checks, and refuse further collectives and messages. All ranks."""
         self._begin_operation = _refuse
-        if self._agreement is not None:
-            self._agreement.close()
+        if self._check_comm is not None:
+            self._check_comm.close()
 
     def words(self, name: str, dtype: Any, frame: FrameType, op: Op | None = None, group: str = "") -> bytes:
         """The texts of the record for such a call made at `frame`."""
@@ -179,8 +180,8 @@ class Calls:
         self._words[key] = words, frame.f_code
         return words
 
-    def _agree(
-        self, agreement: Agreement, call: Call, frame: FrameType, intent: tuple[str, Payload, Op | None, int, str, Any]
+    def _compare(
+        self, comm: Communicator, call: Call, frame: FrameType, intent: tuple[str, Payload, Op | None, int, str, Any]
     ) -> None:
         name, payload, op, root, algorithm, out = intent
         shape = payload.shape if isinstance(payload.shape, str) else str(tuple(payload.shape))
@@ -195,7 +196,7 @@ class Calls:
             where(frame.f_code, frame.f_lineno),
         )
         try:
-            agreement.reach(", ".join(filter(None, words)))
+            run(require_same_call(comm, ", ".join(filter(None, words)), problem=_DIFFERENT))
         except BaseException:
             call.end()
             raise

@@ -8,21 +8,19 @@ from functools import partial
 from math import prod
 from typing import Any, Literal, TypeVar
 from weakref import ref
-from zlib import crc32
 
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, dtype_name, gpu_arrays_of, host_buffer, library_of, on_host
 from hpctrain.collectives import array_steps
+from hpctrain.collectives.agreement import SHORT_BYTES, fingerprint, require_same_call
 from hpctrain.collectives.all_reduce import agreed_thresholds
 from hpctrain.collectives.all_reduce.reducer import AllReducer
 from hpctrain.collectives.array_steps import ArrayCall, ArraySteps
 from hpctrain.collectives.broadcast.hierarchical import broadcast_on_nodes
 from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, PayloadInfo, RecordedCommunicator
-from hpctrain.collectives.compared import compare
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.cuda_aware import Prove, unproved
-from hpctrain.collectives.matched import SHORT_BYTES
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.operands import (
@@ -177,8 +175,8 @@ class Group:
         check_readable("reduce_scatter", array)
         with self.calls.collective("reduce_scatter", array, operation):
             steps = array_steps.reduce_scatter(self.comm, array, operation)
-            kind = crc32(dtype_name(array.dtype).encode())
-            self.nodes.group_barrier(hash((kind, prod(array.shape), operation.index)))
+            call = f"reduce_scatter of {dtype_name(array.dtype)}"
+            self.nodes.group_barrier(fingerprint(call, prod(array.shape), operation.index))
             return steps.run()
 
     def all_gather(self, array: Any) -> Any:
@@ -187,7 +185,7 @@ class Group:
         Arrays may only differ in n, the length of their first axis; a 0-d array counts as (1,).
         """
         with self.calls.collective("all_gather", any_length("all_gather", array)):
-            self.nodes.group_barrier(crc32(b"all_gather"))
+            self.nodes.group_barrier(fingerprint("all_gather"))
             return array_steps.all_gather(self.comm, array, on_host).run()
 
     def all_to_all(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> list[Any]:
@@ -252,8 +250,8 @@ class Group:
         operation = Op.named(op)
         check_readable("reduce_scatter_async", array)
         with self.calls.collective("reduce_scatter_async", array, operation) as call:
-            words = _words("reduce_scatter", array, operation.value)
-            steps = self._compared(words, lambda channel: array_steps.reduce_scatter(channel, array, operation))
+            description = _describe("reduce_scatter", array, operation.value)
+            steps = self._compared(description, lambda channel: array_steps.reduce_scatter(channel, array, operation))
         return self._started(call, "reduce_scatter", array, steps)
 
     def all_gather_async(self, array: Any) -> GroupRequest[Any]:
@@ -267,9 +265,9 @@ class Group:
         """Start `all_to_all`: `wait()` returns the arrays received from all ranks."""
         payload = one_for_each("all_to_all_async", arrays, self.size)
         with self.calls.collective("all_to_all_async", payload) as call:
-            words = "all_to_all_async" + (" with lengths" if len(lengths) else "")
+            description = "all_to_all_async" + (" with lengths" if len(lengths) else "")
             channel = self.nodes.channel_of_call()
-            first = _compare_lengths(channel, words, surplus(self.rank, arrays, lengths))
+            first = _compare_lengths(channel, description, surplus(self.rank, arrays, lengths))
             steps = array_steps.all_to_all(channel, arrays, lengths).after(first)
         return self._started(call, "all_to_all", payload, steps)
 
@@ -278,14 +276,14 @@ class Group:
         self._check_rank(root)
         check_writable("broadcast_async", array)
         with self.calls.collective("broadcast_async", array, root=root) as call:
-            words = _words("broadcast", array, f"from rank {root}")
-            steps = self._compared(words, lambda channel: array_steps.broadcast(channel, array, root))
+            description = _describe("broadcast", array, f"from rank {root}")
+            steps = self._compared(description, lambda channel: array_steps.broadcast(channel, array, root))
         return self._started(call, "broadcast", array, steps)
 
     def barrier_async(self) -> GroupRequest[None]:
         """Start `barrier`: `wait()` returns when all ranks have started it."""
         with self.calls.collective("barrier_async", NOTHING) as call:
-            steps = ArraySteps(compare(self.nodes.channel_of_call(), "barrier_async"), lambda _: None)
+            steps = ArraySteps(require_same_call(self.nodes.channel_of_call(), "barrier_async"), lambda _: None)
         return self._started(call, "barrier", NOTHING, steps)
 
     def send_async(self, array: Any, dest: int, tag: int = 0) -> GroupRequest[None]:
@@ -315,7 +313,7 @@ class Group:
         key is not a number that MPI allows.
         """
         with self.calls.collective("split", NOTHING):
-            self.nodes.group_barrier(crc32(b"split"))
+            self.nodes.group_barrier(fingerprint("split"))
             check_colors(self.comm.gather_objects((color, key)))
             return self._part(self.comm.split(int(color), int(key)))
 
@@ -328,6 +326,13 @@ class Group:
     def alone(self) -> Group:
         """The group of this rank only, which sends nothing. Any rank may call this."""
         return Group(Solo(), self.tuning, self.calls.recorder, parent=self)
+
+    def all_equal(self, *numbers: int) -> list[bool]:
+        """For each of these 64-bit integers, such as checksums, whether all ranks have the same. All ranks."""
+        own = np.array(numbers, np.int64)
+        largest, inverted_smallest = self.all_reduce(np.stack([own, ~own]), Op.MAX)
+        equal: list[bool] = (largest == ~inverted_smallest).tolist()
+        return equal
 
     def gather_by_world_rank(self, value: T) -> dict[int, T]:
         """The `value` of every rank by its rank in the world, on every rank; for messages to the user. All ranks."""
@@ -355,7 +360,7 @@ class Group:
         """
         lengths, numbers = checked(shape, dtype, per)
         with self.calls.collective(f"shared_array per {per}", PayloadInfo(numbers, prod(lengths) * numbers.itemsize)):
-            self.nodes.group_barrier(crc32(b"shared_array"))
+            self.nodes.group_barrier(fingerprint("shared_array"))
             return self.nodes.on_all_nodes(lambda: self._shared_arrays.make(self.node_comm, lengths, numbers, per))
 
     def describe_path(self, array: Any) -> str:
@@ -380,16 +385,16 @@ class Group:
 
     def _all_reduce_steps(self, array: Any, op: Op, *, compare: bool) -> ArrayCall[Any]:
         if compare:
-            words = _words("all_reduce", array, op.value)
-            return array_steps.compared_all_reduce(self.nodes.channel_of_call(), array, op, words)
+            description = _describe("all_reduce", array, op.value)
+            return array_steps.compared_all_reduce(self.nodes.channel_of_call(), array, op, description)
         # Open MPI's MPI_Iallreduce on 2 or 3 ranks sends everything to one of them and back: half as fast as a ring.
         by_ring = self.comm.native is None or (self.num_nodes > 1 and array.nbytes > SHORT_BYTES)
         return array_steps.all_reduce(self.nodes.channel_of_call() if by_ring else self.comm, array, op)
 
-    def _compared(self, words: str, steps: Callable[[Communicator], ArraySteps[V, T]]) -> ArraySteps[V, T]:
-        """The steps on a new channel, after all ranks have started a call with the same `words`."""
+    def _compared(self, description: str, steps: Callable[[Communicator], ArraySteps[V, T]]) -> ArraySteps[V, T]:
+        """The steps on a new channel, after all ranks have started a call with the same `description`."""
         channel = self.nodes.channel_of_call()
-        return steps(channel).after(compare(channel, words))
+        return steps(channel).after(require_same_call(channel, description))
 
     def _started(
         self, call: Call, name: str, payload: Payload, of_arrays: ArrayCall[T], peer: int = NOBODY
@@ -435,12 +440,12 @@ class Group:
         return f"shared array {found[0].number} at byte {found[1]}" if found else ""
 
 
-def _compare_lengths(comm: Communicator, words: str, total: np.ndarray) -> Steps[None]:
-    """`compare`, which also adds up the `surplus` of all ranks in `total`."""
-    yield from compare(comm, words, total)
+def _compare_lengths(comm: Communicator, description: str, total: np.ndarray) -> Steps[None]:
+    """`require_same_call`, which also adds up the `surplus` of all ranks in `total`."""
+    yield from require_same_call(comm, description, total)
     check_surplus(total)
 
 
-def _words(call: str, array: Any, how: str) -> str:
+def _describe(call: str, array: Any, how: str) -> str:
     """What must be the same on all ranks, e.g. "all_reduce_async(sum) of 10 float32"."""
     return f"{call}_async({how}) of {prod(array.shape)} {dtype_name(array.dtype)}"

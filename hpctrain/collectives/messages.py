@@ -7,21 +7,20 @@ from collections.abc import Sequence
 from functools import lru_cache
 from math import prod
 from typing import Any
-from zlib import crc32
 
 import numpy as np
 
 from hpctrain.arrays.library import dtype_name
+from hpctrain.collectives.agreement import fingerprint
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.comm.background import Condition, Expected
 from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps
+from hpctrain.comm.rank_ranges import listed_by_rank
 from hpctrain.errors import CommunicationError
 
-_HEADER = np.dtype([("length", np.int64), ("checksum", np.int64), ("words", "S112")])
-"""The header of an array: its length, and a text with its dtype and shape, with a checksum of the part that does not
-fit.
-"""
+_HEADER = np.dtype([("length", np.int64), ("fingerprint", np.int64), ("kind", "S112")])
+"""The header of an array: its length, and a text with its dtype and shape, whose fingerprint covers what is cut."""
 _LABEL_BYTES = _HEADER.itemsize
 _TOGETHER_BYTES = 8 * 1024  # up to this size an array is sent in one message with its label
 
@@ -45,9 +44,9 @@ def exchange_lengths(comm: Communicator, length: int, kind: str) -> Steps[list[i
     headers = np.zeros(comm.size, _HEADER)
     headers[comm.rank] = _header(length, kind)
     yield from all_gather_steps(comm, [[row] for row in _rows(headers)])
-    if np.ptp(headers["checksum"]):
+    if np.ptp(headers["fingerprint"]):
         raise CommunicationError(
-            f"all_gather: arrays may only differ in the length of their first axis, but they are {_words(headers)}"
+            f"all_gather: arrays may only differ in the length of their first axis: {_by_rank(headers)}"
         )
     return _lengths(headers)
 
@@ -62,10 +61,8 @@ def exchange_lengths_pairwise(comm: Communicator, outgoing: Sequence[np.ndarray]
     sent = np.array([_header(part.size, kind) for part in outgoing], _HEADER)
     received = np.empty_like(sent)
     yield from all_to_all_steps(comm, _rows(sent), _rows(received))
-    if len(types) > 1 or np.ptp(received["checksum"]):
-        raise CommunicationError(
-            f"all_to_all: all arrays of all ranks must have the same type, but they are {_words(received)}"
-        )
+    if len(types) > 1 or np.ptp(received["fingerprint"]):
+        raise CommunicationError(f"all_to_all: all arrays of all ranks must have the same type: {_by_rank(received)}")
     return _lengths(received)
 
 
@@ -74,7 +71,7 @@ def surplus(rank: int, arrays: Sequence[Any], lengths: Sequence[int]) -> np.ndar
 
     The sum over all ranks is 0 if each rank expects what the others send, or nobody passes `lengths`.
     """
-    kind, difference = crc32(dtype_name(arrays[0].dtype).encode()), 0
+    kind, difference = fingerprint(dtype_name(arrays[0].dtype)) | 1, 0
     for other, (array, length) in enumerate(zip(arrays, lengths, strict=False)):  # their numbers are checked later
         difference += hash((rank, other)) * prod(array.shape) - hash((other, rank)) * int(length)
     return np.array([kind * difference % 2**64], np.uint64)
@@ -129,7 +126,7 @@ def receive_labelled(
     else:
         yield rest
     if label != expected:
-        sent, own = (_words(np.frombuffer(its, _HEADER)) for its in (label, expected))
+        sent, own = _kinds(np.frombuffer(label + expected, _HEADER))
         raise CommunicationError(f"rank {source} has sent {sent}, but this rank receives it as {own}")
 
 
@@ -139,16 +136,19 @@ def _label(dtype: Any, shape: tuple[int, ...], num_bytes: int) -> bytes:
 
 
 def _header(length: int, kind: str) -> tuple[int, int, bytes]:
-    words = kind.encode()
-    return length, crc32(words), words
+    return length, fingerprint(kind), kind.encode()
 
 
 def _rows(headers: np.ndarray) -> list[np.ndarray]:
     return list(headers.view(np.uint8).reshape(len(headers), -1))
 
 
-def _words(headers: np.ndarray) -> str:
-    return ", ".join(words.decode(errors="replace") for words in headers["words"])
+def _kinds(headers: np.ndarray) -> list[str]:
+    return [kind.decode(errors="replace") for kind in headers["kind"]]
+
+
+def _by_rank(headers: np.ndarray) -> str:
+    return listed_by_rank(enumerate(_kinds(headers)))
 
 
 def _lengths(headers: np.ndarray) -> list[int]:

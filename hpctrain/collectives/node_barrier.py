@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.combine import divisor_of
 from hpctrain.comm.background import Condition
 from hpctrain.comm.backoff import Backoff
@@ -44,10 +45,6 @@ _LED, _AGREED = 2, 3  # words of a line: how often its rank has led, and has led
 # arrivals, which take turns: a rank may be one barrier ahead of another that still polls.
 _FINGERPRINT_BITS = 23  # of such a word; the others count, for two months of a barrier each 5 microseconds
 _FINGERPRINT = (1 << _FINGERPRINT_BITS) - 1
-DIFFERENT_CALLS = (
-    "ranks have called different collectives, or with arrays of different size or type, "
-    "or different parts of shared arrays; Group.check_calls() makes them name the call of each rank"
-)
 
 
 class NodeBarrier:
@@ -137,18 +134,16 @@ class NodeBarrier:
             self._own[_LED] = self._count  # without work, for those that follow
             self._refuse()
 
-    def steps(self, fingerprint: int) -> Steps[bool]:
-        """`wait` for a task in the background; returns whether all fingerprints are the same, instead of raising an
-        error.
+    def steps(self) -> Steps[None]:
+        """`wait` for a task in the background, without a fingerprint.
 
         Raises CommunicationError if a rank that has not arrived has ended.
         """
-        turn, arrival = self.arrive(fingerprint)
-        if not self._have_arrived(turn, arrival & ~_FINGERPRINT):
-            yield Condition(partial(self._have_arrived, turn, arrival & ~_FINGERPRINT))
+        turn, arrival = self.arrive(0)
+        if not self._have_arrived(turn, arrival):
+            yield Condition(partial(self._have_arrived, turn, arrival))
         if self._fence is not None:
             self._fence()
-        return all(other[turn] == arrival for other in self._others)
 
     def _have_arrived(self, turn: int, least: int) -> bool:
         for rank, line in enumerate(self._lines):
@@ -196,7 +191,7 @@ class NodeBarrier:
 
     def _refuse(self) -> NoReturn:
         self._on_difference()
-        raise CommunicationError(DIFFERENT_CALLS)
+        raise DifferentCallsError.of_fingerprints()
 
     def arrive(self, fingerprint: int) -> tuple[int, int]:
         """The first half of `wait`, which does not wait: count this rank. No other call may come before `leave`.

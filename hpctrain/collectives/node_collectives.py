@@ -21,12 +21,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from hashlib import blake2b
 from typing import Any, Protocol
 
 import numpy as np
 
+from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.node_barrier import NodeBarrier
 from hpctrain.comm.background import Condition
@@ -44,18 +43,13 @@ PIECE_BYTES = 4 << 20  # with 1 MiB, four ranks on two cores took 1.4 times as l
 _SHORT_BYTES = 16 * 1024  # up to this size every rank sums everything, which saves a barrier
 _MOST_SHORT = 64  # maximum number of cached lengths
 _GRAIN = 64  # alignment of parts in memory, in bytes
-_CHECKSUMS = 2  # of a rank, taken in turn as its memories are: it may be one barrier ahead
-_NUMBERS = _CHECKSUMS  # behind these: that of an array which others can open, taken in turn too
-_LEFT = 2 * _CHECKSUMS  # after these: whether it has left
+_FINGERPRINTS = 2  # of a rank, taken in turn as its memories are: it may be one barrier ahead
+_NUMBERS = _FINGERPRINTS  # behind these: that of an array which others can open, taken in turn too
+_LEFT = 2 * _FINGERPRINTS  # after these: whether it has left
 _UNKNOWN, _CLOSED = 1, 0  # numbers of an array that others have not opened yet, and of one that they cannot
 _BLOCK_BYTES = 256 * 1024  # of an array that is added up where it lies: in the caches until it has been copied
 _SPARE_MAPPINGS = 16384  # left to the rest of the program: each open array takes one for each rank
 _LENGTH_BYTES = 8  # for the length before a text
-_ODD = 0x9E3779B97F4A7C15  # odd, so different numbers stay different
-
-
-class DifferentCallsError(CommunicationError):
-    """Ranks have called different collectives. All of them get this error, with the calls of all ranks."""
 
 
 class NodeReduction(Protocol):
@@ -97,7 +91,7 @@ class NodeCollectives:
     be repeated.
 
     Attributes:
-        under_way: the name of the collective, which must also be the same.
+        under_way: a number for the collective, which must also be the same.
     """
 
     def __init__(
@@ -110,7 +104,7 @@ class NodeCollectives:
 
         A memory has `piece_bytes`, a multiple of 64; by default PIECE_BYTES.
         """
-        self.under_way = ""
+        self.under_way = 0
         self._piece_bytes = piece_bytes or PIECE_BYTES
         self._rank, self._size = node.rank, node.size
         self._others = [rank for rank in range(node.size) if rank != node.rank]
@@ -128,12 +122,15 @@ class NodeCollectives:
         self._short: BoundedCache[tuple[int, int, Any], list[Array]] = BoundedCache(_MOST_SHORT)
 
     def barrier(self, words: str) -> Steps[None]:
-        """Wait for all ranks."""
+        """Wait for all ranks.
+
+        They compare whole fingerprints, not the few bits of `NodeBarrier`: here calls may differ in a correct program.
+        """
         self._num_barriers += 1
-        index, own = self._num_barriers % _CHECKSUMS, checksum(self.under_way, words)
+        index, own = self._num_barriers % _FINGERPRINTS, fingerprint(words, self.under_way)
         self._words[self._rank][index] = own
-        yield from self._barrier.steps(0)
-        if any(its[index] != own for its in self._words):
+        yield from self._barrier.steps()
+        if any(other[index] != own for other in self._words):
             self._turn = 0  # ranks with a different call may have filled another memory
             raise DifferentCallsError(words)
 
@@ -155,7 +152,7 @@ class NodeCollectives:
             own, piece = memories[self._rank], np.frombuffer(left[:room], np.uint8)
             own[:_LENGTH_BYTES].view(np.int64)[0] = len(left)
             own[_LENGTH_BYTES:][: piece.size] = piece
-            yield from self._barrier.steps(0)
+            yield from self._barrier.steps()
             lengths = [int(memory[:_LENGTH_BYTES].view(np.int64)[0]) for memory in memories]
             for rank, (memory, length) in enumerate(zip(memories, lengths, strict=True)):
                 texts[rank] += memory[_LENGTH_BYTES:][:length].tobytes()
@@ -200,7 +197,7 @@ class NodeCollectives:
 
     def _open_arrays(self, words: str, like: Array, own: OpenArray) -> Steps[Arrays]:
         """The arrays of all ranks; none if a rank has an array that others have not opened."""
-        turn = _NUMBERS + (self._num_barriers + 1) % _CHECKSUMS
+        turn = _NUMBERS + (self._num_barriers + 1) % _FINGERPRINTS
         self._words[self._rank][turn] = own.number
         yield from self.barrier(words)
         if any(its[turn] != own.number for its in self._words) or own.number == _CLOSED:
@@ -303,22 +300,6 @@ class NodeCollectives:
         """The data for `rank` in the memory of a rank, with length and dtype of `like`."""
         start = rank * self._slot
         return memory[start : start + like.nbytes].view(like.dtype)
-
-
-def checksum(collective: str, words: str) -> int:
-    """A hash of what must be the same on all ranks, with 63 bits to make collisions unlikely.
-
-    Calls usually repeat, so known hashes are looked up.
-    """
-    number = int(collective) if collective.isdecimal() else _digest(collective)
-    return (_digest_of_words(words) + number * _ODD) % 2**63
-
-
-def _digest(text: str) -> int:
-    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little")
-
-
-_digest_of_words = lru_cache(_digest)
 
 
 def check_sizes(sizes: np.ndarray) -> int:

@@ -11,8 +11,8 @@ from weakref import ReferenceType
 
 import numpy as np
 
-from hpctrain.collectives.matched import DIFFERENT, NOTHING, MatchedMessages, matched_all_reduce
-from hpctrain.collectives.node_barrier import DIFFERENT_CALLS, SLOT_BYTES, NodeBarrier
+from hpctrain.collectives.agreement import DIFFERENT, NO_ARRAY, DifferentCallsError, MatchedMessages, matched_all_reduce
+from hpctrain.collectives.node_barrier import SLOT_BYTES, NodeBarrier
 from hpctrain.collectives.node_reduction import SliceOwner
 from hpctrain.collectives.scratch import Scratch
 from hpctrain.comm.background import Channel, Task, num_channels
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 _SPINS = 20  # about a microsecond, in which a rank on another core will usually arrive
 _NUM_CALLS = 900  # the first channels, which single collectives use in turn
-_BARRIER, _MAKES_SCRATCH = 1, 2  # hashes of calls: a barrier, and one before the scratch memory is created
+_BARRIER, _MAKES_SCRATCH = 1, 2  # fingerprints: a barrier, and one before the scratch memory is created
 
 
 class Nodes:
@@ -162,8 +162,8 @@ class Nodes:
     def group_barrier(self, call: int = _BARRIER, place: int = 0) -> None:
         """Return when all ranks have called this. All ranks; every collective begins with this, or with `lead`.
 
-        `call` is a hash of what must be the same on all ranks, and `place` of what must be the same on those of a node.
-        Raises CommunicationError on all ranks if one of them differs.
+        `call` is the fingerprint of what must be the same on all ranks, and `place` of what must be the same on those
+        of a node. Raises DifferentCallsError on all ranks if one of them differs.
         """
         if self.topology.num_nodes == 1:
             self.barrier(call ^ place)
@@ -175,7 +175,7 @@ class Nodes:
         call: int,
         place: int = 0,
         add_up: Callable[[], object] = lambda: None,
-        total: np.ndarray = NOTHING,
+        total: np.ndarray = NO_ARRAY,
         op: Op = Op.SUM,
     ) -> None:
         """`group_barrier`, in which the first rank of each node combines a short array for all. All ranks.
@@ -191,7 +191,7 @@ class Nodes:
         def combine() -> None:
             add_up()
             if across.size > 1 and not run(matched_all_reduce(across, call, total, op.pairwise, self._messages)):
-                raise CommunicationError(DIFFERENT_CALLS)
+                raise DifferentCallsError.of_fingerprints()
             op.finish(total, self.comm.size)
 
         try:

@@ -22,6 +22,7 @@ import numpy as np
 from hpctrain.arrays.library import library_of
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.rank_ranges import listed_by_rank
 from hpctrain.comm.shared_memory import joined, whole_pages
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import aligned_blocks
@@ -116,10 +117,9 @@ class SharedArrays:
         sums them. Raises CommunicationError if ranks request different arrays; SharedMemoryError, on all ranks.
         """
         words = f"shared_array({shape}, {dtype}, per={per!r})"
-        if len(asked := dict.fromkeys(node.gather_objects(words))) > 1:
-            raise CommunicationError(
-                f"the ranks of a node must request the same array, but they requested {', '.join(asked)}"
-            )
+        if len(set(asked := node.gather_objects(words))) > 1:
+            listed = listed_by_rank(zip(self._ranks, asked, strict=True))
+            raise CommunicationError(f"the ranks of a node must request the same array: {listed}")
         num_bytes = prod(shape) * dtype.itemsize
         if per == "rank":
             segments = node.shared_memory(num_bytes, words)

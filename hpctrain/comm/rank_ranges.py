@@ -32,6 +32,19 @@ def named(ranks: Iterable[int]) -> str:
     return f"rank{'' if words.isdecimal() else 's'} {words.replace(',', ', ')}"
 
 
+def ranks_by_text(texts: Iterable[tuple[int, str]]) -> dict[str, list[int]]:
+    """The ranks that have each text, given pairs of a rank and its text."""
+    ranks: dict[str, list[int]] = {}
+    for rank, text in texts:
+        ranks.setdefault(text, []).append(rank)
+    return ranks
+
+
+def listed_by_rank(texts: Iterable[tuple[int, str]]) -> str:
+    """ "ranks 0-2: barrier; rank 3: broadcast", given pairs of a rank and its text."""
+    return "; ".join(f"{named(ranks)}: {text}" for text, ranks in ranks_by_text(texts).items())
+
+
 def _run_from(ranks: list[int], first: int) -> list[int]:
     """The longest arithmetic sequence from this position; with a step larger than 1 it needs at least three ranks."""
     end = first + 1

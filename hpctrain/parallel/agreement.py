@@ -6,7 +6,6 @@ hashes differ. The description also raises errors for what no strategy supports.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -15,10 +14,9 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of
-from hpctrain.collectives.agreement import ballot, is_unanimous
+from hpctrain.collectives.agreement import fingerprint
 from hpctrain.collectives.group import Group
-from hpctrain.comm.operation import Op
-from hpctrain.comm.rank_ranges import named
+from hpctrain.comm.rank_ranges import named, ranks_by_text
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.optim.optimizer import Optimizer
 from hpctrain.parallel.memory import is_torch
@@ -55,7 +53,7 @@ def agree(group: Group, describe: Callable[[], Description]) -> None:
         own = describe()
     except HpctrainError as error:
         own = error
-    if is_unanimous(group.all_reduce(ballot(repr(own)), Op.MAX)):
+    if all(group.all_equal(fingerprint(repr(own)))):
         if isinstance(own, HpctrainError):
             raise own
         return
@@ -82,9 +80,7 @@ def sides(descriptions: Mapping[int, Description]) -> str:
     """The first difference between the descriptions: the value on each rank, and the names of further differences."""
     keys = dict.fromkeys(key for its in descriptions.values() for key in its)
     (name, kind), *others = (key for key in keys if len({its.get(key) for its in descriptions.values()}) > 1)
-    saying = defaultdict(list)
-    for rank, its in descriptions.items():
-        saying[its.get((name, kind), "not there")].append(rank)
+    saying = ranks_by_text((rank, own.get((name, kind), "not there")) for rank, own in descriptions.items())
     fewest_first = sorted(saying.items(), key=lambda side: len(side[1]))
     lines = [f"{named(ranks)}: {words}" for words, ranks in fewest_first]
     lines[0] = lines[0].replace(": ", f": {name} is ", 1)

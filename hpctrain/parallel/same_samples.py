@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from hpctrain.collectives.group import Group
-from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 
 
@@ -14,10 +11,10 @@ def check_same_samples(group: Group, samples: int, random: int = 0) -> bool:
 
     Returns whether the random numbers agree. Raises ModelError, on all of them, if samples differ.
     """
-    most = group.all_reduce(np.array([samples, -samples, random, -random]), Op.MAX).tolist()
-    if most[0] != -most[1]:
+    same_samples, same_random = group.all_equal(samples, random)
+    if not same_samples:
         raise ModelError(
             "the ranks of a replica got different samples, but must compute the same: select them with number, "
             "count = hpctrain.replica(model), as inputs[number::count]"
         )
-    return bool(most[2] == -most[3])
+    return same_random

@@ -10,15 +10,11 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.collectives.agreement import all_reduce_fingerprint, fingerprint
 from hpctrain.collectives.all_reduce.hierarchical_ring import hierarchical_ring
 from hpctrain.collectives.all_reduce.naive import naive
 from hpctrain.collectives.all_reduce.native import native, prepared_native
-from hpctrain.collectives.all_reduce.node_shared import (
-    fingerprint_of,
-    node_shared,
-    prepared_node_shared,
-    short_between_nodes,
-)
+from hpctrain.collectives.all_reduce.node_shared import node_shared, prepared_node_shared, short_between_nodes
 from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner
 from hpctrain.collectives.all_reduce.recursive_doubling import recursive_doubling
 from hpctrain.collectives.all_reduce.ring import ring
@@ -88,8 +84,7 @@ def prepare(name: str, nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: O
         found = prepared_node_shared(nodes, num_bytes, dtype, op)
     if found is not None:
         return found
-    algorithm, number = ALGORITHMS[name], list(ALGORITHMS).index(name)
-    call = hash((number, fingerprint_of(num_bytes, dtype, op)))
+    algorithm, call = ALGORITHMS[name], fingerprint(name, all_reduce_fingerprint(num_bytes, dtype, op))
 
     def reduce(buffer: Buffer) -> None:
         if name != "node_shared":  # which compares calls itself

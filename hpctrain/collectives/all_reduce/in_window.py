@@ -25,8 +25,9 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.numpy_arrays import summable
+from hpctrain.collectives.agreement import all_reduce_fingerprint
 from hpctrain.collectives.all_reduce.hierarchical import Between, all_reduce_slice, leader_slice
-from hpctrain.collectives.all_reduce.node_shared import fingerprint_of, is_short, prepared_node_shared
+from hpctrain.collectives.all_reduce.node_shared import is_short, prepared_node_shared
 from hpctrain.collectives.combine import Step, combine_steps, run_steps
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES, TURNS
@@ -78,7 +79,7 @@ class InWindow:
         nodes = self._nodes
         sources, targets = (memory.on_all_ranks(offset, length, dtype) for memory, offset in (source, result))
         num_bytes, on_one_node = length * dtype.itemsize, nodes.topology.num_nodes == 1
-        call = fingerprint_of(num_bytes, dtype, op)
+        call = all_reduce_fingerprint(num_bytes, dtype, op)
         place = hash((source[0].number, source[1], result[0].number, result[1]))
         short = is_short(nodes, num_bytes)
         if short and nodes.crowded and on_one_node:

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.collectives.all_reduce.node_shared import fingerprint_of
+from hpctrain.collectives.agreement import all_reduce_fingerprint
 from hpctrain.collectives.combine import pieces
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce
@@ -33,7 +33,7 @@ def prepared_native(nodes: Nodes, num_bytes: int, dtype: np.dtype[Any], op: Op) 
     assert library is not None, "see choose"
     if num_bytes > PIECE_BYTES or nodes.topology.num_nodes > 1:
         return None
-    wait, fingerprint, size = nodes.barrier, fingerprint_of(num_bytes, dtype, op), nodes.comm.size
+    wait, fingerprint, size = nodes.barrier, all_reduce_fingerprint(num_bytes, dtype, op), nodes.comm.size
     all_reduce, num_sent = library.prepared(num_bytes, dtype, op)
 
     def reduce(buffer: Buffer) -> None:

@@ -18,8 +18,9 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.collectives.agreement import SHORT_BYTES as MATCHED_BYTES
+from hpctrain.collectives.agreement import all_reduce_fingerprint
 from hpctrain.collectives.combine import accumulator, pieces
-from hpctrain.collectives.matched import SHORT_BYTES as MATCHED_BYTES
 from hpctrain.collectives.node_barrier import SLOT_BYTES
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES, TURNS, StagingBuffers
@@ -80,7 +81,7 @@ def prepared_node_shared(
     """
     if not is_short(nodes, num_bytes):
         return None
-    call = fingerprint_of(num_bytes, dtype, op)
+    call = all_reduce_fingerprint(num_bytes, dtype, op)
     fingerprint = call ^ place
     if nodes.sums_in_barrier and num_bytes <= SLOT_BYTES:
         return PreparedAllReduce(nodes.node_barrier.with_sum(fingerprint, num_bytes // dtype.itemsize, dtype, op))
@@ -113,7 +114,7 @@ def add_up(nodes: Nodes, piece: np.ndarray, stage: StagingBuffers, target: np.nd
     """
     for cut, shared in stage.filled:
         shared[...] = piece[cut]
-    nodes.barrier(fingerprint_of(piece.nbytes, piece.dtype, op))
+    nodes.barrier(all_reduce_fingerprint(piece.nbytes, piece.dtype, op))
     sources, mine = [*stage.before, piece[stage.domain_slice], *stage.after], piece[stage.node_slice]
     if stage.sums:
         accumulator(sources, piece.dtype, (), op.pairwise, size)(stage.own_sum)
@@ -121,11 +122,6 @@ def add_up(nodes: Nodes, piece: np.ndarray, stage: StagingBuffers, target: np.nd
         sources = stage.sums
     total, others = (mine, ()) if stage.spare is None else (stage.spare, (mine,))
     accumulator(sources, piece.dtype, (*others, target[stage.node_slice]), op, size)(total)
-
-
-def fingerprint_of(num_bytes: int, dtype: np.dtype[Any], op: Op) -> int:
-    """A hash of what must be the same on all ranks."""
-    return hash((num_bytes, dtype.num, op.index))
 
 
 def _copy_out(piece: np.ndarray, stage: StagingBuffers) -> None:

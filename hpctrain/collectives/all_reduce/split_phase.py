@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, on_host
-from hpctrain.collectives.all_reduce.node_shared import SHORT_BYTES, fingerprint_of
+from hpctrain.collectives.agreement import all_reduce_fingerprint
+from hpctrain.collectives.all_reduce.node_shared import SHORT_BYTES
 from hpctrain.collectives.combine import combine
 from hpctrain.comm.flight_log import NOBODY
 from hpctrain.comm.operation import Op
@@ -64,7 +65,7 @@ class SplitPhaseSum:
         """From one 1-D buffer to another."""
         barrier, calls, rank, size = self._barrier, self._group.calls, self._group.rank, self._group.size
         assert barrier is not None
-        fingerprint = fingerprint_of(total.nbytes, total.dtype, Op.SUM)
+        fingerprint = all_reduce_fingerprint(total.nbytes, total.dtype, Op.SUM)
         with calls.collective("all_reduce_async", total, Op.SUM) as call:
             parts = self._next_slot(total)
             parts[rank][...] = own

@@ -17,13 +17,11 @@ It is the leader with the local rank of the root, so that the root itself sends.
 
 from __future__ import annotations
 
-from zlib import crc32
-
 import numpy as np
 
+from hpctrain.collectives.agreement import SHORT_BYTES, fingerprint
 from hpctrain.collectives.broadcast import broadcast
 from hpctrain.collectives.combine import pieces
-from hpctrain.collectives.matched import SHORT_BYTES
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.scratch import PIECE_BYTES
 from hpctrain.comm.communicator import Buffer
@@ -39,7 +37,7 @@ def broadcast_on_nodes(nodes: Nodes, buffer: Buffer, root: int, kind: str = "") 
     `kind` describes numbers that are sent in another dtype. Raises CommunicationError on all ranks if any of these or
     `root` differ.
     """
-    call = hash((buffer.nbytes, buffer.dtype.num, root, crc32(kind.encode())))
+    call = fingerprint(f"broadcast of {kind}", buffer.nbytes, buffer.dtype.num, root)
     if nodes.topology.num_nodes == 1 and _SHARED_FROM_BYTES <= buffer.nbytes <= _SHARED_TO_BYTES:
         node_shared(nodes, buffer, root, call)
         return
@@ -65,15 +63,15 @@ def hierarchical(nodes: Nodes, buffer: Buffer, root: int) -> None:
         node_shared(nodes, buffer, leader)
 
 
-def node_shared(nodes: Nodes, buffer: Buffer, root: int, fingerprint: int = 0) -> None:
+def node_shared(nodes: Nodes, buffer: Buffer, root: int, call: int = 0) -> None:
     """Copy the contiguous `buffer` of rank `root` of this node to all its ranks. All of them.
 
-    Raises CommunicationError if their `fingerprint` differs.
+    Raises CommunicationError if the fingerprint of their `call` differs.
     """
     for piece in pieces(buffer.reshape(-1), PIECE_BYTES):
         shared = nodes.scratch.next_stage(piece).result
         if nodes.node.rank == root:
             np.copyto(shared, piece)
-        nodes.barrier(fingerprint)
+        nodes.barrier(call)
         if nodes.node.rank != root:
             np.copyto(piece, shared)

@@ -29,12 +29,13 @@ from weakref import WeakSet
 
 import numpy as np
 
-from hpctrain.collectives import array_steps
+from hpctrain.collectives.all_gather import all_gather_text_steps
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NodeCollectives
 from hpctrain.comm.background import Condition, Task
 from hpctrain.comm.backoff import Backoff, work_while_waiting
 from hpctrain.comm.communicator import Communicator, Steps
+from hpctrain.comm.rank_ranges import listed_by_rank
 from hpctrain.compat.horovod.names import OperationNames
 from hpctrain.compat.horovod.sums import ArraySums, ScaleFactors, Summand, in_batches
 from hpctrain.compat.horovod.timeline import TIMELINE
@@ -213,10 +214,7 @@ class Negotiation:
 
     def _all_gather_text(self, line: str) -> Steps[list[str]]:
         """The texts of all ranks, in rank order."""
-        if self._node is not None:
-            return (yield from self._node.all_gather_text(line))
-        call = array_steps.all_gather(self._channel, np.frombuffer(f"{line}\n".encode(), np.uint8))
-        return (yield from call.steps).tobytes().decode().splitlines()
+        return all_gather_text_steps(self._channel, line) if self._node is None else self._node.all_gather_text(line)
 
     def _is_due(self, latest: float) -> bool:
         """Immediately if a thread waits; else after a short delay, so that later operations are sent in the same
@@ -312,8 +310,8 @@ class Negotiation:
             if other.problem:
                 return f"{said.name}: rank {self._ranks[rank]}: {other.problem}"
         if len({other.alike for other in by_rank.values()}) > 1:
-            words = "; ".join(f"rank {self._ranks[rank]}: {other.alike}" for rank, other in by_rank.items())
-            return f"{said.name} is not the same on all ranks: {words}"
+            listed = listed_by_rank((self._ranks[rank], by_rank[rank].alike) for rank in sorted(by_rank))
+            return f"{said.name} is not the same on all ranks: {listed}"
         if len(by_rank) < self._group.size and not said.summands and said.kind != "barrier":
             return (
                 f"{said.name} ({said.alike}): rank {self._ranks[self._joined[0]]} has called join(), "

@@ -10,7 +10,6 @@ import torch
 from hpctrain.collectives.node_collectives import OpenArray
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_reduction import TorchReduction
-from hpctrain.errors import CommunicationError
 
 Tensors = Sequence[torch.Tensor]
 
@@ -23,10 +22,10 @@ class TensorCollectives(Protocol):
     steps raise DifferentCallsError before anything has changed, so they can be repeated.
 
     Attributes:
-        under_way: the name of the collective, which must be the same too.
+        under_way: a number for the collective, which must be the same too.
     """
 
-    under_way: str
+    under_way: int
 
     def barrier(self, words: str) -> Steps[None]:
         """Wait for all ranks."""
@@ -51,12 +50,3 @@ class TensorCollectives(Protocol):
 
     def all_to_all(self, words: str, outgoing: Tensors, incoming: Tensors) -> Steps[None]:
         """Fill `incoming[q]` with the array that rank q has for this one in `outgoing`. Lengths are compared."""
-
-
-def describe_differences(descriptions: Sequence[str]) -> CommunicationError:
-    """The error if the descriptions of the ranks differ."""
-    by_words: dict[str, list[str]] = {}
-    for rank, words in enumerate(descriptions):
-        by_words.setdefault(words, []).append(str(rank))
-    differences = "; ".join(f"rank {', '.join(ranks)}: {words}" for words, ranks in by_words.items())
-    return CommunicationError(f"ranks do not call the same collective: {differences}")

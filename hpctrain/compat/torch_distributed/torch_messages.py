@@ -7,10 +7,11 @@ import threading
 import numpy as np
 import torch
 
-from hpctrain.collectives.all_gather import all_gather_steps
+from hpctrain.collectives.agreement import DifferentCallsError, MatchedMessages, fingerprint, matched_all_reduce
+from hpctrain.collectives.all_gather import all_gather_steps, all_gather_text_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
-from hpctrain.collectives.node_collectives import DifferentCallsError, OpenArray, check_sizes, checksum
+from hpctrain.collectives.node_collectives import OpenArray, check_sizes
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.communicator import Communicator, Request, Steps
 from hpctrain.compat.torch_distributed.torch_collectives import Tensors
@@ -22,21 +23,20 @@ _LEAVING = 31  # the last tag of a channel, which no collective has
 
 
 class MessageCollectives:
-    """Implements `Collectives` with `comm`, which is used for nothing else."""
+    """Implements `TensorCollectives` with `comm`, which is used for nothing else."""
 
     def __init__(self, comm: Communicator) -> None:
-        self.under_way = ""
+        self.under_way = 0
         self._comm = comm
+        self._messages = MatchedMessages()
         self._departures: list[Request] = []
         self._arrivals: dict[int, Request] = {}  # by rank: the message that it has left
         self._lock = threading.Lock()  # protects these
 
     def barrier(self, words: str) -> Steps[None]:
-        """All ranks exchange a checksum."""
-        checksums = np.zeros((self._comm.size, 1), np.int64)
-        checksums[self._comm.rank] = checksum(self.under_way, words)
-        yield from all_gather_steps(self._comm, [[row] for row in checksums])
-        if (checksums != checksums[0]).any():
+        """Compares the calls by recursive doubling."""
+        call = fingerprint(words, self.under_way)
+        if not (yield from matched_all_reduce(self._comm, call, messages=self._messages)):
             raise DifferentCallsError(words)
 
     def leave(self) -> None:
@@ -53,14 +53,7 @@ class MessageCollectives:
 
     def all_gather_text(self, text: str) -> Steps[list[str]]:
         """Uses a ring, after exchanging lengths."""
-        own = np.frombuffer(bytearray(text.encode()), np.uint8)
-        lengths = np.zeros((self._comm.size, 1), np.int64)
-        lengths[self._comm.rank] = own.size
-        yield from all_gather_steps(self._comm, [[row] for row in lengths])
-        texts = [np.empty(int(length), np.uint8) for length in lengths[:, 0]]
-        texts[self._comm.rank] = own
-        yield from all_gather_steps(self._comm, [segments(part) for part in texts])
-        return [part.tobytes().decode() for part in texts]
+        return all_gather_text_steps(self._comm, text)
 
     def all_reduce(self, words: str, tensor: torch.Tensor, reduction: TorchReduction, own: OpenArray) -> Steps[None]:
         """Uses a ring, for any memory."""

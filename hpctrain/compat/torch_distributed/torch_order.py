@@ -23,11 +23,11 @@ from itertools import count
 from typing import Any
 from weakref import WeakSet
 
-from hpctrain.collectives.node_collectives import DifferentCallsError
+from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.comm.background import Condition, Task
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_callbacks import started_by_callback
-from hpctrain.compat.torch_distributed.torch_collectives import TensorCollectives, describe_differences
+from hpctrain.compat.torch_distributed.torch_collectives import TensorCollectives
 
 LEAVING = "leaving"
 """The name of the last collective: any other one that ranks call after it is an error."""
@@ -87,7 +87,7 @@ class CollectiveOrder:
             while True:
                 if not self._has_come(name):
                     yield Condition(partial(self._has_come, name))
-                self._collectives.under_way = name
+                self._collectives.under_way = int(name) if name.isdecimal() else fingerprint(name)
                 try:
                     return (yield from steps())
                 except DifferentCallsError as own:
@@ -119,14 +119,14 @@ class CollectiveOrder:
             if name == LEAVING:
                 return
             if len(set(names)) == 1 or LEAVING in names:
-                raise describe_differences(calls)
+                raise DifferentCallsError.between(calls)
             of_ranks = [line.split() for line in lists]
             common = set(of_ranks[0]).intersection(*of_ranks) - {LEAVING}
             if common:
                 self._agreed = next(candidate for candidate in of_ranks[0] if candidate in common)
                 return
             if any(LEAVING in known for known in of_ranks):
-                raise describe_differences(calls)
+                raise DifferentCallsError.between(calls)
             yield _pause()
 
 

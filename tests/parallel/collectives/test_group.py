@@ -63,7 +63,8 @@ def test_all_gather_joins_arrays_of_different_lengths(group: Group, calls: Any) 
 @pytest.mark.mpi(min_size=2)
 def test_all_gather_refuses_arrays_that_do_not_join(group: Group, calls: Any) -> None:
     with pytest.raises(
-        CommunicationError, match=r"the length of their first axis, but they are float64 \(any, 1\), float64 \(any, 2\)"
+        CommunicationError,
+        match=r"the length of their first axis: rank 0: float64 \(any, 1\); rank 1: float64 \(any, 2\)",
     ):
         calls.all_gather(np.zeros((2, 1 + group.rank)))
     assert calls.all_gather(np.ones(1)).sum() == group.size  # ranks go on
@@ -83,7 +84,7 @@ def test_all_to_all_hands_each_rank_its_own(group: Group, calls: Any) -> None:
 
 @pytest.mark.mpi(min_size=2)
 def test_all_to_all_refuses_arrays_of_different_types(group: Group, calls: Any) -> None:
-    with pytest.raises(CommunicationError, match=r"the same type, but they are float32, int8"):
+    with pytest.raises(CommunicationError, match=r"the same type: rank 0: float32; ranks? 1.*: int8"):
         calls.all_to_all([np.zeros(1, np.int8 if group.rank else np.float32)] * group.size)
 
 
@@ -260,7 +261,7 @@ def test_all_ranks_name_the_collectives_that_they_have_started(group: Group, odd
     for usual in [its for its in STARTS if its != odd]:
         request = STARTS[odd if group.rank == 0 else usual](group)
         others = "rank 1" if group.size == 2 else f"ranks 1-{group.size - 1}"
-        with pytest.raises(CommunicationError, match=f"started different .*: rank 0: {odd}; {others}: {usual}$"):
+        with pytest.raises(CommunicationError, match=f"called different .*: rank 0: {odd}; {others}: {usual}$"):
             request.wait()
     assert group.all_reduce_async(np.ones(3)).wait().tolist() == [group.size] * 3
 

@@ -554,7 +554,9 @@ def test_optimizers_that_one_rank_has_loaded(options: dict[str, float]) -> None:
         optimizer.load_state_dict(trained.state_dict())
     optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
     found = (
-        "state of 4 parameters: momentum_buffer; rank 1: no state" if options else "no state, lr=0.1; rank 1: .*=0.2"
+        "state of 4 parameters: momentum_buffer; ranks? 1.*: no state"
+        if options
+        else "no state, lr=0.1; ranks? 1.*: .*=0.2"
     )
 
     def step() -> None:

@@ -12,17 +12,16 @@ from hypothesis import strategies as st
 from threads_world import SIZES, run
 from tracing import TracingCommunicator
 
+from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.all_to_all import all_to_all
 from hpctrain.collectives.broadcast import broadcast
 from hpctrain.collectives.broadcast.binomial import binomial
 from hpctrain.collectives.broadcast.chain import chain
-from hpctrain.collectives.compared import compare
 from hpctrain.collectives.reduce_scatter import reduce_scatter
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
-from hpctrain.errors import CommunicationError
 from hpctrain.layout import segments
 from hpctrain.layout.segments import SEGMENT_BYTES, num_segments
 
@@ -145,28 +144,13 @@ def test_nobody_leaves_a_comparison_before_everybody_came(size: int) -> None:
         for _ in range(3):
             with lock:
                 came.append(comm.rank)
-            run_steps(compare(comm, "barrier"))
+            run_steps(require_same_call(comm, "barrier"))
             with lock:
                 there.append(len(came))
         return there
 
     for there in run(size, come):
         assert all(count >= (turn + 1) * size for turn, count in enumerate(there))
-
-
-@pytest.mark.parametrize("size", SIZES[1:])
-def test_all_learn_of_a_call_that_one_rank_does_not_make(size: int) -> None:
-    """Also of an array that only this rank has."""
-
-    def refused(comm: Communicator) -> str:
-        odd = comm.rank == size // 2
-        with pytest.raises(CommunicationError) as raised:
-            run_steps(compare(comm, "other", np.ones(9)) if odd else compare(comm, "usual"))
-        return str(raised.value)
-
-    (words,) = {*run(size, refused)}
-    assert f"rank {size // 2}: other" in words
-    assert words.count("usual") == 1
 
 
 @settings(max_examples=50)

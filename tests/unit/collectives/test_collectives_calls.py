@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from threads_world import run
 
-from hpctrain.collectives.agreement import Agreement
 from hpctrain.collectives.calls import NOTHING, Calls, PayloadInfo
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import Condition
@@ -170,32 +169,6 @@ def test_lines_that_are_made_anew_do_not_fill_the_memory() -> None:
     for _ in range(3000):
         exec(compile("calls.piece('work').__exit__()", "made.py", "exec"), {"calls": calls})
     assert len(calls._words) <= 1024
-
-
-@pytest.mark.parametrize("size", [1, 2, 3, 5, 8])
-def test_ranks_that_intend_the_same_go_on(size: int) -> None:
-    def on_rank(comm: Communicator) -> int:
-        agreement = Agreement(comm)
-        for number in range(3):
-            agreement.reach(f"barrier, call {number}")
-        return comm.rank
-
-    assert run(size, on_rank) == list(range(size))
-
-
-@pytest.mark.parametrize(("size", "odd"), [(2, 0), (3, 1), (4, 3), (7, 6)])
-def test_all_ranks_are_told_who_intends_what(size: int, odd: int) -> None:
-    def on_rank(comm: Communicator) -> str:
-        agreement = Agreement(comm)
-        with pytest.raises(CommunicationError) as difference:
-            agreement.reach("broadcast" if comm.rank == odd else "barrier")
-        agreement.reach("afterwards they can agree again")
-        return str(difference.value)
-
-    sides = {0: "rank 0: broadcast; rank 1: barrier", 1: "ranks 0, 2: barrier; rank 1: broadcast"}
-    told = sides.get(odd, f"ranks 0-{odd - 1}: barrier; rank {odd}: broadcast")
-    message = f"all ranks of a group must call the same collective from the same line, but they do not: {told}"
-    assert run(size, on_rank) == [message] * size
 
 
 def in_two_ways(one: Callable[[Calls], object], other: Callable[[Calls], object]) -> str:
