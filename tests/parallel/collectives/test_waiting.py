@@ -59,4 +59,5 @@ def test_who_waits_falls_asleep(
     while group.rank == 0 and not all(rank[0] for rank in asleep[1:]):
         os.sched_yield()
     wait(among)
+    assert group.rank == 0 or asleep[group.rank][0] == 1
     among.close()

@@ -358,3 +358,6 @@ def test_ranks_that_hear_of_each_other_part(group: Group) -> None:
     for _ in range(1 + group.rank):
         mode.agree(np.ones(2), np.zeros(1))
     mode.close()
+    counts = group.comm.gather_objects([(channel.num_sent, channel._num_received) for channel in mode._channels])
+    sent, received = np.reshape([pair for pairs in counts for pair in pairs], (-1, 2)).sum(axis=0)
+    assert received == sent >= group.size - 1

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.run_files import summary
 
 SECONDS = 240.0  # on a very busy machine
 ON_A_TERMINAL = ("python", "-c", "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))")
@@ -94,6 +95,7 @@ def test_one_task_trains_without_mpi(launch: Callable, cluster: dict[str, str], 
     train = ("python", "-m", "hpctrain.train", *JOB.split(), f"run.dir={tmp_path}")
     no_mpi = {"MPI4PY_LIBMPI": "/nowhere"}
     assert launch("srun", "--time=5", "-n", "1", *train, env=cluster | no_mpi, timeout=SECONDS).returncode == 0
+    assert (summary(tmp_path)["status"], summary(tmp_path)["steps"]) == ("completed", 2)
 
 
 def test_ranks_of_mpirun_do_not_keep_the_number_of_the_batch_shell(

@@ -263,15 +263,16 @@ def test_groups_that_nothing_refers_to_are_not_open(on_ranks: Callable, monkeypa
 
     monkeypatch.setattr(gc, "collect", in_turns)
 
-    def work(comm: LocalCommunicator) -> None:
+    def work(comm: LocalCommunicator) -> list[int]:
         comm._mailbox.contexts.update(range(CONTEXTS - 1))
         for _ in range(3):
             cycle = [comm.split(0)]
             cycle[0].barrier()
             cycle.append(cycle)  # as the parts of a model refer to each other
             del cycle
+        return comm.split(0).gather_objects(comm.rank)
 
-    on_ranks(2, work)
+    assert on_ranks(2, work) == [[0, 1], [0, 1]]
 
 
 def test_closing_a_group_again_does_not_free_the_context_of_another(on_ranks: Callable) -> None:

@@ -21,5 +21,7 @@ def test_names_of_modules() -> None:
 
 def test_torch_is_imported_when_it_is_used() -> None:
     """Not when a library looks for the files of all modules."""
-    script = f"import {HERE}, inspect, sys; inspect.getmodule(compile); assert 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", script], check=True)
+    script = f"import {HERE}, inspect, sys; inspect.getmodule(compile); print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert HERE in imported
+    assert "torch" not in imported

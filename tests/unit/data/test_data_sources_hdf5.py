@@ -141,7 +141,8 @@ with h5py.File(Remote(sys.argv[1]), "r") as file:
         garbage = [file["label"]]
         garbage.append(garbage)
         del garbage
-        assert rows[np.arange(start, min(start + 16, 500))].any()
+        print(*rows[np.arange(start, min(start + 16, 500))].ravel())
     gc.collect()
 """
-    subprocess.run([sys.executable, "-c", program, str(file)], check=True, timeout=60)
+    printed = subprocess.check_output([sys.executable, "-c", program, str(file)], text=True, timeout=60)
+    np.testing.assert_array_equal(np.array(printed.split(), float), X.ravel())

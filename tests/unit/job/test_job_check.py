@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -137,7 +138,12 @@ def test_impossible_combinations(overrides: str, message: str, folder: Path) -> 
     ],
 )
 def test_possible_combinations(overrides: str) -> None:
-    load_job(None, overrides.split())
+    """Each setting arrives as it was given."""
+    job = load_job(None, overrides.split()).model_dump(mode="json")
+    for override in overrides.split():
+        section, key, text = re.split("[.=]", override, maxsplit=2)
+        found = job[section][key]
+        assert found == (text if isinstance(found, str) else tomllib.loads(f"value = {text}")["value"]), override
 
 
 @pytest.mark.parametrize(

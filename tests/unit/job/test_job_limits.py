@@ -22,6 +22,7 @@ from hpctrain.errors import InputError, SettingsError
 from hpctrain.job import limits
 from hpctrain.job.describe import settings
 from hpctrain.job.load import load_job, load_parallel
+from hpctrain.layout.mesh import Mesh
 from hpctrain.nn.linear import Linear
 from hpctrain.optim.sgd import Sgd
 from hpctrain.parallel.plan import schedule_of
@@ -123,6 +124,8 @@ def test_real_sizes_are_accepted() -> None:
     mesh = ["parallel.tensor=8", "parallel.pipeline=16", "parallel.data=128", "parallel.micro_batches=32"]
     job = load_job(None, [*model, *data, *mesh, "parallel.schedule=interleaved_1f1b", "parallel.chunks=8"])
     limits.check_pipeline(job.parallel.pipeline, job.parallel.chunks, job.parallel.micro_batches)
+    assert Mesh.fit(16384, job.parallel.degrees).size == 16384
+    assert (job.model.layers, job.data.context, job.training.max_steps) == (126, 131072, 1200000)
 
 
 def test_counts_of_a_pipeline_are_limited_together() -> None:

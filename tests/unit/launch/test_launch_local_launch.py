@@ -59,9 +59,11 @@ def test_rank_0_reads_the_input(repository: Path) -> None:
 
 def test_ranks_find_their_memory_where_there_is_no_input(repository: Path) -> None:
     """Descriptor 0 is then free for what is opened next."""
-    program = "import os; exit(not os.fstat(int(os.environ['HPCTRAIN_LOCAL_MEMORY'])).st_size)"
+    program = "import os; os.write(1, b'%d ' % os.fstat(int(os.environ['HPCTRAIN_LOCAL_MEMORY'])).st_size)"
     command = [sys.executable, "-m", "hpctrain.local", "-n", "2", "-c", program]
-    subprocess.run(["sh", "-c", 'exec "$@" <&-', "sh", *command], cwd=repository, check=True)
+    printed = subprocess.check_output(["sh", "-c", 'exec "$@" <&-', "sh", *command], cwd=repository)
+    first, second = map(int, printed.split())
+    assert first == second > 0
 
 
 @pytest.mark.parametrize(("program", "code"), [("sys.exit(3 if rank == 1 else 0)", 3), ("sys.exit('no')", 1)])
@@ -160,8 +162,10 @@ def test_a_program_that_cannot_be_started_leaves_nothing(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("launcher", [Launcher("none", 0, 1, 0, 1), Launcher("srun", 0, 1, 0, 1)])
-def test_one_process_may_start_ranks(launcher: Launcher) -> None:
+def test_one_process_may_start_the_ranks_that_its_memory_holds(launcher: Launcher) -> None:
     check_local_launch(launcher, 4)
+    with pytest.raises(EnvironmentProblem, match="1,000,000,000 local ranks need at least"):
+        check_local_launch(launcher, 10**9)
 
 
 @pytest.mark.parametrize(

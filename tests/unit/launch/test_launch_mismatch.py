@@ -64,7 +64,10 @@ def test_a_world_of_one_under_a_launcher_of_more(started_by: Launcher, message: 
     ],
 )
 def test_worlds_that_are_right(started_by: Launcher, comm_size: int) -> None:
+    """The nearest wrong world has one process more, and each is alone."""
     check_world(started_by, comm_size, "MPICH 5.0.2")
+    with pytest.raises(EnvironmentProblem, match=f"started {comm_size + 1} processes"):
+        check_world(launcher(started_by.name, comm_size + 1), 1, "MPICH 5.0.2")
 
 
 def test_shared_memory_in_which_mpich_would_die_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

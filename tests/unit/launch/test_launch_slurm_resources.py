@@ -116,12 +116,20 @@ def test_more_ranks_than_cores_are_refused() -> None:
         cores_per_rank(5, Site(cores_per_node=4), 0)
 
 
-def test_what_fits_passes() -> None:
-    check(EIGHT, CPU_JOB)
-    check(EIGHT, load_job(None, ["parallel.data=8"]))
-    check(EIGHT, load_job(None, ["parallel.data=2", "parallel.pipeline=4"]))
-    check(replace(EIGHT, time=""), CPU_JOB)
-    check(replace(EIGHT, time="2:01"), CPU_JOB)
+@pytest.mark.parametrize("mesh", [["parallel.data=8"], ["parallel.data=2", "parallel.pipeline=4"]])
+def test_a_mesh_fits_its_number_of_ranks_alone(mesh: list[str]) -> None:
+    job = load_job(None, mesh)
+    check(EIGHT, job)
+    with pytest.raises(MeshError, match="are 12 ranks"):
+        check(replace(EIGHT, nodes=3), job)
+
+
+def test_the_shortest_time_is_a_second_more_than_the_warning() -> None:
+    warned = replace(EIGHT, warn_seconds=120)
+    check(replace(warned, time=""), CPU_JOB)
+    check(replace(warned, time="2:01"), CPU_JOB)
+    with pytest.raises(InputError, match="--time 2:00 is 120 s"):
+        check(replace(warned, time="2:00"), CPU_JOB)
 
 
 @pytest.mark.parametrize(

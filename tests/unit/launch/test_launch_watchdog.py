@@ -2,6 +2,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import pytest
@@ -83,7 +84,9 @@ def test_who_wants_no_reports_gets_no_thread(seconds: float) -> None:
         def split(self, color: int, key: int = 0) -> Solo:
             raise AssertionError
 
+    before = set(threading.enumerate())
     Watchdog(0, 1).watch_stalls(NoSplit(), seconds, print)
+    assert set(threading.enumerate()) <= before
 
 
 @pytest.mark.parametrize("settings", [{"stall_action": "kill"}, {"stall_seconds": -1}, {"stall_seconds": float("nan")}])

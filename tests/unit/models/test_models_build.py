@@ -180,6 +180,8 @@ model = build_nn(Model(dropout=0.5), numpy, input_shape=(8, 8), num_outputs=10, 
 key_dropout(model, 0, numpy.arange(2))
 model.backward(model.forward(numpy.ones((2, 8, 8), "float32")))
 build_optimizer(Optimizer(), model.named_parameters()).step()
-assert "torch" not in sys.modules
+print(*sys.modules)
 """
-    subprocess.run([sys.executable, "-c", program], check=True)
+    imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "hpctrain.nn.conv" in imported
+    assert "torch" not in imported

@@ -27,7 +27,10 @@ SCORES = torch.linspace(-1, 1, 15).reshape(5, 3)
     ],
 )
 def test_what_fits(outputs: torch.Tensor, targets: torch.Tensor, num_classes: int | None) -> None:
+    """And with a sample less it does not."""
     check_outputs(outputs, targets, num_classes)
+    with pytest.raises(ModelError, match=r"shape \(4,.*for each of 5 samples"):
+        check_outputs(outputs[1:], targets, num_classes)
 
 
 @pytest.mark.parametrize(

@@ -68,4 +68,8 @@ def test_missing_ids_are_refused(ids: np.ndarray | None, known: str) -> None:
 
 
 def test_models_without_dropout_can_be_keyed() -> None:
-    key_dropout(Linear(np, 2, 2), 0, IDS)
+    model, x = Linear(np, 2, 2), np.ones((len(IDS), 2), np.float32)
+    model.weight.value[...] = [[1, 2], [3, 4]]
+    before = model.forward(x).copy()
+    key_dropout(model, 0, IDS)
+    np.testing.assert_array_equal(model.forward(x), before)

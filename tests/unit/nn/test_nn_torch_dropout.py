@@ -99,7 +99,11 @@ def test_a_sequence_first_transformer_still_trains() -> None:
     model = torch.nn.TransformerEncoderLayer(d_model=8, nhead=2, dim_feedforward=16)
     replace_dropout(model, seed=0)
     key_dropout(model, 0, np.arange(5))
-    model(torch.randn(7, 5, 8)).sum().backward()
+    x = torch.randn(7, 5, 8)
+    output = model(x)
+    output[..., 0].sum().backward()  # the sum of all features is constant after a layer norm
+    assert all(parameter.grad.any() for parameter in model.parameters())
+    assert not torch.allclose(output, model.eval()(x), atol=1e-3)  # something was dropped
 
 
 def test_a_keyed_model_can_be_copied() -> None:

@@ -33,8 +33,11 @@ def test_gradients_are_those_of_torch(parts: tuple[Part, Part], autocast: bool) 
 def test_the_next_layer_may_change_what_it_is_given() -> None:
     layer = torch.nn.Linear(300, 400, bias=False)
     SplitLinear.take(layer, TensorAxis(1, 2), Part.whole(300), Part.of(800, 2, 1), gathers=False)
-    torch.relu_(layer(torch.randn(3, 5, 300))).sum().backward()
-    assert layer.weight.grad is not None
+    x, weight = torch.randn(3, 5, 300), layer.weight.detach().clone().requires_grad_()
+    output = torch.relu_(layer(x))
+    output.sum().backward()
+    (x @ weight.T * (output > 0)).sum().backward()
+    torch.testing.assert_close(layer.weight.grad, weight.grad)
 
 
 def test_tokens_that_no_rank_has_are_refused() -> None:

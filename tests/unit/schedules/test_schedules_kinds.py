@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hpctrain.errors import SettingsError
 from hpctrain.schedules.check import check
 from hpctrain.schedules.gpipe_1f1b import accumulate
-from hpctrain.schedules.instructions import Backward, BackwardWeight, Reduce
+from hpctrain.schedules.instructions import Backward, BackwardWeight, Receive, Reduce, Send
 from hpctrain.schedules.kinds import SCHEDULES
 from hpctrain.schedules.lower import lower
 from hpctrain.schedules.schedule import Schedule, forward_only
@@ -41,8 +41,11 @@ def test_every_schedule_runs_with_few_messages_on_their_way(name: str, stages: i
     """Also where a replica has no micro-batch: it takes part in sums with others that have some."""
     schedule = make(name, stages, m, chunks)
     window = stages // 2 + 1 if name == "interleaved_1f1b" else 1
-    check(lower(schedule, window))
-    check(lower(forward_only(schedule.placement, schedule.micro_batches), window))
+    for each in (schedule, forward_only(schedule.placement, schedule.micro_batches)):
+        lowered = lower(each, window)
+        check(lowered)
+        passes = [[step for step in stage if not isinstance(step, Send | Receive)] for stage in lowered.instructions]
+        assert passes == [list(stage) for stage in each.instructions]
 
 
 @given(names, micro_batches)

@@ -114,11 +114,12 @@ def test_what_is_no_study_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_study_may_grow(tmp_path: Path) -> None:
-    continued(plan_of(tmp_path), tmp_path / "new")
-    keep_plan(plan_of(tmp_path), tmp_path)
-    run_missing(plan_of(tmp_path), tmp_path, MadeRuns(), lambda text: None)
-    continued(plan_of(tmp_path), tmp_path)
-    continued(plan_of(tmp_path, ranks=(1, 8), repeats=5, target="test_loss=1"), tmp_path)
+    plan, larger = plan_of(tmp_path), plan_of(tmp_path, ranks=(1, 8), repeats=5, target="test_loss=1")
+    assert continued(plan, tmp_path / "new") == plan
+    keep_plan(plan, tmp_path)
+    run_missing(plan, tmp_path, MadeRuns(), lambda text: None)
+    assert continued(plan, tmp_path) == plan
+    assert continued(larger, tmp_path) == larger
 
 
 def test_a_study_with_other_settings_is_refused_in_words(tmp_path: Path) -> None:
@@ -140,7 +141,7 @@ def test_a_run_of_an_older_version_lacks_settings(tmp_path: Path) -> None:
     job = json.loads(path.read_text())
     del job["run"]["trace"]
     path.write_text(json.dumps(job))
-    continued(plan, tmp_path)
+    assert continued(plan, tmp_path) == plan
 
 
 def test_what_a_run_has_chosen_itself_is_no_other_study(tmp_path: Path) -> None:

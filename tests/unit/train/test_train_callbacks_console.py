@@ -179,18 +179,24 @@ def test_a_stopped_run_says_how_to_continue_if_it_can(tmp_path: Path) -> None:
 class OnFullDisk(io.StringIO):
     """A log that takes nothing."""
 
+    refused = 0
+
     def write(self, text: str) -> int:
+        self.refused += 1
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
 @pytest.mark.parametrize("kind", [Console, partial(ProgressBar, size=os.terminal_size((80, 24)))])
 def test_output_that_cannot_be_written_ends_no_run(kind: Callable[[TextIO], Console]) -> None:
     """There may be room for checkpoints; and a terminal may be gone."""
-    watcher = kind(OnFullDisk())
+    log = OnFullDisk()
+    watcher = kind(log)
     watcher.on_start(INFO)
     watcher.on_step(step(1))
     watcher.on_checkpoint(1, Path("c"))
+    refused = log.refused
     watcher.on_end(SUMMARY)
+    assert log.refused > refused > 0  # it goes on trying
 
 
 def test_an_end_before_the_start_shows_nothing() -> None:

@@ -141,7 +141,10 @@ def test_a_server_that_does_not_answer_holds_nobody_up(
 
 
 def test_an_end_before_the_start_is_no_failure(tmp_path: Path) -> None:
-    Mlflow(tmp_path, SETTINGS, 1, NoteOnce(pytest.fail)).on_end({"status": "failed"})
+    told: list[str] = []
+    Mlflow(tmp_path, SETTINGS, 1, NoteOnce(told.append)).on_end({"status": "failed"})
+    assert told == []
+    assert list(tmp_path.iterdir()) == []
 
 
 @needs_mlflow

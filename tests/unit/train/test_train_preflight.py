@@ -66,4 +66,7 @@ def test_factories_that_cannot_be_called(settings: tuple[str, ...], message: str
 
 
 def test_a_module_that_wants_a_gpu_may_find_one_later() -> None:
+    """What can be checked here still is."""
     check_packages(load_job(None, ["model.factory=wants_gpu:build"]), on_gpus=True)
+    with pytest.raises(InputError, match='there is no module "nowhere"'):
+        check_packages(load_job(None, ["model.factory=nowhere:build"]), on_gpus=True)
