@@ -1,18 +1,35 @@
-"""The changelog is short enough to be read."""
+"""The changelog is short enough to be read, and has only what users gain or must do."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
-MOST_LINES = 400
-"""Of the changes since the last release."""
+import pytest
+
+MOST_LINES = 100
+"""Of one release, or of the changes since the last one."""
 
 
-def test_unreleased_changes_are_few(repository: Path) -> None:
-    """A merge that keeps both sides brings back entries that were merged into others."""
-    unreleased = (repository / "CHANGELOG.md").read_text().split("\n## ")[1]
-    length = unreleased.count("\n")
-    assert length <= MOST_LINES, (
-        f"CHANGELOG.md has {length} lines of unreleased changes, at most {MOST_LINES} are allowed. After a merge, take "
-        "the file of the main branch, and add only your own entries; otherwise combine entries"
-    )
+@pytest.fixture
+def releases(repository: Path) -> dict[str, str]:
+    """The text of each release, by its heading."""
+    sections = (repository / "CHANGELOG.md").read_text().split("\n## ")[1:]
+    return {section.partition("\n")[0]: section for section in sections}
+
+
+def test_each_release_is_short(releases: dict[str, str]) -> None:
+    for name, text in releases.items():
+        length = text.count("\n")
+        assert length <= MOST_LINES, (
+            f"CHANGELOG.md has {length} lines for {name}, at most {MOST_LINES} are allowed. Combine entries, and leave "
+            "out what users neither gain nor must do"
+        )
+
+
+def test_each_release_has_each_heading_once(releases: dict[str, str]) -> None:
+    """A merge that keeps both sides repeats them."""
+    for name, text in releases.items():
+        headings = re.findall(r"^###+ (.*)$", text, re.MULTILINE)
+        expected = [heading for heading in ("Added", "Changed", "Deprecated", "Fixed") if heading in headings]
+        assert headings == expected, f"CHANGELOG.md, {name}"
