@@ -19,6 +19,7 @@ from hpctrain.data.share import Share
 from hpctrain.layout.rank_group import RankGroup
 
 _NUM_SAMPLES = 16
+_VALUES_PER_READ = 1 << 20  # larger samples are read one by one, so that the check does not set the peak memory
 _ROUNDING = 1e-9  # relative tolerance for sums, because order and processor change the last bits
 
 
@@ -32,8 +33,12 @@ def fingerprint(share: Share, rows: Indices, prepare: Preparation, ranks: RankGr
     mine = np.intersect1d(looked_at, share.rows, assume_unique=True)
 
     def read() -> dict[int, float]:
-        inputs, targets = share.read(mine)
-        return dict(zip(mine.tolist(), (_sums(inputs) + _sums(targets)).tolist(), strict=True))
+        sums: list[float] = []
+        per_read = max(1, _VALUES_PER_READ // max(1, prod(transform.shape)))
+        for start in range(0, len(mine), per_read):
+            inputs, targets = share.read(mine[start : start + per_read])
+            sums += (_sums(inputs) + _sums(targets)).tolist()
+        return dict(zip(mine.tolist(), sums, strict=True))
 
     samples = {row: its for found in ranks.collect(read) for row, its in found.items()}
     common = [np.ravel(its) for its in (transform.shift, transform.divisor) if its is not None]

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hpctrain.data import fingerprint as fingerprints
 from hpctrain.data.fingerprint import differences
 from hpctrain.data.open import OpenedData
 
@@ -59,3 +60,16 @@ def test_values_that_are_no_numbers_are_left_out(open_one: Callable, tmp_path: P
     np.savez(tmp_path / "a.npz", x=np.full((20, 2), 1e308), y=np.arange(20.0))
     found = open_one(source="npy", path=str(tmp_path / "a.npz"), normalize="none").fingerprint
     assert np.isfinite(found["samples"]).all()
+
+
+def test_large_samples_are_read_one_by_one(
+    fingerprint: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `parallel.domain` a rank may have memory for little more than one sample."""
+    path = write(tmp_path / "a.csv", ROWS)
+    expected = fingerprint(path)
+    counts, sums = [], fingerprints._sums
+    monkeypatch.setattr(fingerprints, "_VALUES_PER_READ", 2)
+    monkeypatch.setattr(fingerprints, "_sums", lambda samples: counts.append(len(samples)) or sums(samples))
+    assert differences(expected, fingerprint(path)) == []
+    assert set(counts) == {1}
