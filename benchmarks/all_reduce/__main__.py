@@ -67,7 +67,7 @@ def main() -> None:
         *([Program(OURS)] if "hpctrain" in asked.programs else []),
     ]
     samples = measure(programs, asked.ranks, asked.sizes, asked.repeats)
-    publish(samples, report, asked.results, asked.add)
+    publish(samples, report, asked)
 
 
 def measure(programs: list[Program], worlds: list[int], sizes: list[int], repeats: int) -> Iterator[Sample]:

@@ -51,7 +51,7 @@ def main() -> None:
     asked = made.parse_args()
     comparisons = {"times measured": {"equal": ["measured"]}}
     samples = measure(asked.repeats, asked.steps, asked.slow)
-    publish(samples, Report("balance", (__doc__ or "").strip(), "s", comparisons), asked.results, asked.add)
+    publish(samples, Report("balance", (__doc__ or "").strip(), "s", comparisons), asked)
 
 
 def measure(repeats: int, steps: int, slow: float) -> Iterator[Sample]:

@@ -15,7 +15,6 @@ import json
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
 from itertools import product
 from math import gcd
 from pathlib import Path
@@ -25,9 +24,13 @@ from typing import Any
 from benchmarks.harness.arguments import parser, positive_numbers, some_of
 from benchmarks.harness.hosts import RATES, hosts
 from benchmarks.harness.launch import finish, start, tuned
-from benchmarks.harness.machine import describe_machine
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.page import aligned, page
+from benchmarks.harness.result_files import (
+    read_environment,
+    read_measurements,
+    result_files,
+)
 from hpctrain.formatting import interval, seconds
 
 JOBS: Mapping[str, Sequence[str]] = {
@@ -60,20 +63,17 @@ def main() -> None:
     asked = _arguments()
     if asked.links != ["memory"]:
         enter_namespaces()
-    asked.results.mkdir(parents=True, exist_ok=True)
-    path = asked.results / f"{datetime.now(UTC).date().isoformat()}-choice.jsonl"
-    environment = describe_machine()
-    if not (asked.add and path.exists()):
-        path.write_text(f"{json.dumps({'environment': environment})}\n")
-    for link, ranks in product(asked.links, asked.ranks):
-        if link != "memory" and ranks == 1:
-            continue
-        _launch(asked, link, ranks, path)
-        runs = [json.loads(line) for line in path.read_text().splitlines()[1:]]
-        table, verdict = _table(runs), _verdict(runs)
-        words = f"{(__doc__ or '').strip()}\n\n{verdict}"
-        path.with_suffix(".md").write_text(page("choice", words, {"Choices": table}, environment))
-        print(f"{aligned(table)}\n\n{verdict}\n", flush=True)
+    with result_files("choice", asked) as files:
+        files.begin()
+        for link, ranks in product(asked.links, asked.ranks):
+            if link != "memory" and ranks == 1:
+                continue
+            _launch(asked, link, ranks, files.data)
+            runs = read_measurements(files.data)
+            table, verdict = _table(runs), _verdict(runs)
+            explanation = f"{(__doc__ or '').strip()}\n\n{verdict}"
+            files.page.write_text(page("choice", explanation, {"Choices": table}, read_environment(files.data)))
+            print(f"{aligned(table)}\n\n{verdict}\n", flush=True)
 
 
 def _arguments() -> argparse.Namespace:

@@ -1,54 +1,64 @@
 """Which meshes of ranks train as one process does, with which schedule and which state sharded? All are tried.
 
-Writes docs/howto/compositions.md. Ranks share cores here: it takes minutes, and says nothing of speed.
+A run with all world sizes replaces docs/howto/compositions.md. It takes minutes, and says nothing of speed.
 """
 
 from __future__ import annotations
 
 import argparse
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from datetime import UTC, datetime
 from itertools import groupby
 from math import prod
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from benchmarks.compositions.rank import AXES, LAYERS, STATES, STEPS, read_cells
+from benchmarks.compositions.rank import AXES, LAYERS, SCHEDULES, STATES, STEPS, read_cells
 from benchmarks.compositions.rank import cells as cells_of
 from benchmarks.harness.arguments import positive_numbers
 from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.machine import ROOT, describe_machine
+from benchmarks.harness.page import measured_on
+from benchmarks.harness.result_files import (
+    LATEST,
+    command_line,
+)
 
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "compositions.md"
+PAGE = ROOT / "docs" / "howto" / "compositions.md"
+RANKS = [1, 2, 4, 6, 8]
 LONGEST_SECONDS = 3600.0  # of one world: what takes longer hangs
 TEXT = """\
 # Tested meshes
 
 A small GPT with {layers} layers, in float64 with dropout, AdamW and gradient clipping, trains {steps} steps on each
-mesh of data, pipeline and tensor, with each schedule and each way to store weights and state. Meshes with domain are
-tested on up to 4 ranks, with one schedule. Each cell shows the largest relative difference of all losses, gradient
-norms and weights from one process with the same batches. Combinations that are not supported are refused before the
-first step, with an alternative.
+mesh of data, pipeline and tensor, with each way to store weights and state, and with these schedules:
+{schedules}.
+Meshes with domain are tested on up to 4 ranks, with one schedule. Each cell shows the largest relative difference of
+all losses, gradient norms and weights from one process with the same batches. Combinations that are not supported are
+refused before the first step, with an alternative.
 
-`python -m benchmarks.compositions` created this page on {date}: {num_cells} cells, of which {num_refused} are refused;
-the largest difference is {largest:.0e}.
+There are {num_cells} cells, of which {num_refused} are refused; the largest difference is {largest:.0e}.
 """
 
 
 def main() -> None:
     """Start a world of each size, and write the page."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    made.add_argument("--ranks", type=positive_numbers, default="1,2,4,6,8", help="world sizes")
-    made.add_argument("--out", type=Path, default=PAGE, help="the page")
+    made.add_argument("--ranks", type=positive_numbers, default=RANKS, help="world sizes")
+    made.add_argument("--out", type=Path, help="the page; for some world sizes only, one in benchmarks/latest/")
     made.add_argument("--results", type=Path, help="a file, of JSON lines; what it has is not tried again")
     asked = made.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         results = asked.results or Path(folder) / "cells.jsonl"
         cells = [cell for ranks in asked.ranks for cell in tried(ranks, results)]
-    asked.out.write_text(page(cells), encoding="utf-8")
-    print(f"written: {asked.out}")
+    out = asked.out or (PAGE if {*asked.ranks} >= {*RANKS} else LATEST / "compositions" / "result.md")
+    environment = {"command": f"`{command_line('compositions', sys.argv[1:])}`", **describe_machine()}
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(f"{page(cells)}\n{measured_on(environment)}", encoding="utf-8")
+    print(f"written: {out}")
 
 
 def tried(ranks: int, results: Path) -> list[dict[str, Any]]:
@@ -68,7 +78,7 @@ def page(cells: Sequence[Mapping[str, Any]]) -> str:
         TEXT.format(
             layers=LAYERS,
             steps=STEPS,
-            date=datetime.now(UTC).date().isoformat(),
+            schedules=", ".join(f"`{schedule}`" for schedule in SCHEDULES),
             num_cells=len(cells),
             num_refused=sum("refusal" in cell for cell in cells),
             largest=max(cell.get("difference", 0.0) for cell in cells),

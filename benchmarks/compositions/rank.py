@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import islice, product
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from hpctrain.arrays.parts import read_part
 from hpctrain.comm.operation import Op
 from hpctrain.errors import InputError
 from hpctrain.job.load import load_job
+from hpctrain.job.settings import Parallel
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World, join
 from hpctrain.layout.blocks import blocks
@@ -40,7 +41,8 @@ STATES = {
     "shard=parameters": ["parallel.shard=parameters"],
 }
 AXES = ("data", "pipeline", "tensor", "domain")
-SCHEDULES = ("gpipe", "1f1b", "interleaved_1f1b", "zero_bubble")
+SCHEDULES = get_args(Parallel.model_fields["schedule"].annotation)
+TWO_CHUNKS = ("interleaved_1f1b", "zb_v")  # of the model on each stage
 STEPS, SAMPLES, LAST, CONTEXT = 5, 26, 7, 6
 """The last batch has 7 samples: fewer than there are micro-batches on some meshes."""
 LAYERS = 6
@@ -79,7 +81,7 @@ class Cell:
         """What a job says for it."""
         said = [f"parallel.{axis}={getattr(self, axis)}" for axis in AXES]
         if self.schedule:
-            chunks = blocks(NUM_BLOCKS, self.pipeline * (2 if self.schedule == "interleaved_1f1b" else 1))
+            chunks = blocks(NUM_BLOCKS, self.pipeline * (2 if self.schedule in TWO_CHUNKS else 1))
             cut = [its.start for its in chunks[1:]]
             said += [f"parallel.schedule={self.schedule}", f"parallel.cut={cut}", "parallel.micro_batches=8"]
         return [*said, *STATES[self.state]]
@@ -91,7 +93,7 @@ def cells(num_ranks: int) -> Iterator[Cell]:
     domains = degrees if num_ranks < CONTEXT else [1]  # each rank has some positions
     for domain, pipeline, tensor in product(domains, degrees, degrees):
         if num_ranks % (domain * pipeline * tensor) == 0:
-            schedules = (SCHEDULES if domain == 1 else SCHEDULES[:1]) if pipeline > 1 else ("",)
+            schedules = (SCHEDULES if domain == 1 else ("gpipe",)) if pipeline > 1 else ("",)
             for schedule, state in product(schedules, STATES):
                 yield Cell(num_ranks // (domain * pipeline * tensor), pipeline, tensor, domain, schedule, state)
 

@@ -74,7 +74,7 @@ def main() -> None:
     original = pythons(["horovod"] if "horovod_original" in asked.contenders else [], asked.peer)
     versions = {"Horovod itself": horovod(original["horovod"])} if original else {}
     report = Report("drop_ins", (__doc__ or "").strip(), "ms", COMPARISONS, CONTENDERS[1:-1], environment=versions)
-    publish(measure(asked, original.get("horovod")), report, asked.results, asked.add)
+    publish(measure(asked, original.get("horovod")), report, asked)
 
 
 def measure(asked: argparse.Namespace, original: Path | None) -> Iterator[Sample]:

@@ -17,8 +17,8 @@ import hpctrain.compat.torch_distributed  # noqa: F401 - registers the backend
 from benchmarks.harness.contenders import Training, alone, gloo, mpi_param
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import mlp
+from benchmarks.harness.same_loss import check_losses, mean_loss
 from benchmarks.harness.samples import Sample, append_samples
-from benchmarks.step_time.rank import check_losses, mean_loss
 from hpctrain.arrays.freed_memory import keep_freed_memory
 
 KEEPING = ("ddp_hpctrain", "ddp_silent", "fsdp2_hpctrain", "horovod", "mpi_param_keep")  # freed memory

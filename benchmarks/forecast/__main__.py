@@ -16,15 +16,17 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive, positive_numbers
 from benchmarks.harness.hosts import RATES, SETTINGS, Hosts, hosts
 from benchmarks.harness.launch import ENVIRONMENT, PYTHON
-from benchmarks.harness.machine import describe_machine
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.page import page
+from benchmarks.harness.result_files import (
+    read_environment,
+    result_files,
+)
 
 JOB = [
     "model.kind=mlp",
@@ -46,22 +48,21 @@ def main() -> None:
         with hosts(rate, max(asked.ranks)) as cluster, tempfile.TemporaryDirectory() as folder:
             told[rate] = _study(asked, cluster, Path(folder))
         print(f"{rate}\n{told[rate]}", flush=True)
-    asked.results.mkdir(parents=True, exist_ok=True)
-    path = asked.results / f"{datetime.now(UTC).date().isoformat()}-forecast.md"
-    environment = {
+    details = {
         "settings": " ".join(JOB),
         "hosts": ", ".join(map(str, asked.ranks)),
         "steps": str(asked.steps),
         "repeats": str(asked.repeats),
-        **describe_machine(),
     }
-    words = "\n\n".join([(__doc__ or "").strip(), *(f"## {rate}\n\n```\n{text}```" for rate, text in told.items())])
-    path.write_text(page("forecast", words, {}, environment), encoding="utf-8")
-    print(f"written: {path}")
+    parts = [(__doc__ or "").strip(), *(f"## {rate}\n\n```\n{text}```" for rate, text in told.items())]
+    with result_files("forecast", asked) as files:
+        files.begin(details)
+        files.page.write_text(page("forecast", "\n\n".join(parts), {}, read_environment(files.data)), encoding="utf-8")
+        files.data.unlink()  # the grades on the page are the whole result
 
 
 def _arguments() -> argparse.Namespace:
-    made = parser(__doc__, repeats=3)
+    made = parser(__doc__, repeats=3, in_parts=False)
     made.add_argument("--links", type=lambda text: text.split(","), default=list(RATES), help="comma-separated")
     made.add_argument("--ranks", type=positive_numbers, default=[1, 2, 3, 4, 8], help="hosts; the most is predicted")
     made.add_argument("--steps", type=positive, default=40, help="of each run")

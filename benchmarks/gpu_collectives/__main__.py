@@ -51,7 +51,7 @@ def main() -> None:
         columns={"algbw": algbw},
         environment={"GPU": gpus[0]},
     )
-    publish(measure(asked.ranks, asked.sizes, asked.repeats), report, asked.results, asked.add)
+    publish(measure(asked.ranks, asked.sizes, asked.repeats), report, asked)
 
 
 def measure(worlds: list[int], sizes: list[int], repeats: int) -> Iterator[Sample]:

@@ -3,19 +3,44 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Collection
+import re
+import sys
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
-from benchmarks.harness.result import RESULTS
+from benchmarks.harness.result_files import LATEST
 
 
-def parser(description: str | None, repeats: int) -> argparse.ArgumentParser:
-    """A parser with --repeats, --results and --add; a benchmark adds its own."""
-    made = argparse.ArgumentParser(description=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+class _Parser(argparse.ArgumentParser):
+    """Also returns the command line as it was given, as `argv`."""
+
+    def parse_args(self, args: Sequence[str] | None = None, namespace: None = None) -> argparse.Namespace:
+        asked = super().parse_args(args, namespace)
+        asked.argv = [*(sys.argv[1:] if args is None else args)]
+        return asked
+
+
+def parser(description: str | None, repeats: int, *, in_parts: bool = True) -> argparse.ArgumentParser:
+    """A parser with the options for repeats and results; a benchmark adds its own.
+
+    `in_parts` says whether the benchmark can add to its last result.
+    """
+    made = _Parser(description=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     made.add_argument("--repeats", type=positive, default=repeats, help="samples of each contender")
-    made.add_argument("--results", type=Path, default=RESULTS, help="folder for the results")
-    made.add_argument("--add", action="store_true", help="to the results of today, instead of replacing them")
+    made.add_argument("--results", type=Path, default=LATEST, help="the result is written to RESULTS/BENCHMARK/")
+    if in_parts:
+        made.add_argument("--add", action="store_true", help="to the result that is there, instead of replacing it")
+    else:
+        made.add_argument("--add", action="store_const", const=False, default=False, help="has no effect here")
+    made.add_argument("--keep", action="store_true", help="also replace the kept result, as a run without options does")
+    made.add_argument("--variant", type=_variant, help="write result-VARIANT instead of result")
     return made
+
+
+def _variant(text: str) -> str:
+    if not re.fullmatch(r"[\w-]+", text):
+        raise argparse.ArgumentTypeError(f'"{text}" is part of a file name: use letters, digits, "_" and "-"')
+    return text
 
 
 def positive(text: str) -> int:

@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -19,7 +18,6 @@ ROOT = Path(__file__).parents[2]
 def describe_machine() -> Mapping[str, str | int]:
     """The environment block of a result. Loads MPI in a process of its own, and torch not at all."""
     return {
-        "date": datetime.now(UTC).isoformat(timespec="seconds"),
         "CPU": _first(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo")) or platform.processor() or platform.machine(),
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 0,
         "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / 2**30:.0f} GiB",
@@ -69,7 +67,8 @@ def _commit() -> str:
     commit = _output(["git", "-C", str(ROOT), "rev-parse", "--short=12", "HEAD"])
     if not commit:
         return "not a commit"
-    return f"{commit} and changes" if _output(["git", "-C", str(ROOT), "status", "--porcelain"]) else commit
+    changes = _output(["git", "-C", str(ROOT), "status", "--porcelain", "--", ".", ":!benchmarks/*/result*"])
+    return f"{commit} and changes" if changes else commit
 
 
 def _output(command: list[str]) -> str:

@@ -54,8 +54,12 @@ def page(title: str, explanation: str, tables: Mapping[str, Table], environment:
     """A whole Markdown page: what was measured, what came out (heading -> table), and on what."""
     sections = [f"# {title}\n\n{explanation}"]
     sections += [f"## {heading}\n\n{markdown(table)}" for heading, table in tables.items()]
-    machine = "\n".join(f"- {name}: {value}" for name, value in environment.items())
-    return "\n\n".join([*sections, f"## Measured on\n\n{machine}\n"])
+    return "\n\n".join([*sections, measured_on(environment)])
+
+
+def measured_on(environment: Mapping[str, str | int]) -> str:
+    """The last section of a page."""
+    return "## Measured on\n\n" + "".join(f"- {name}: {value}\n" for name, value in environment.items())
 
 
 def digits(number: float) -> str:

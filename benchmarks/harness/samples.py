@@ -27,12 +27,6 @@ class Sample:
     value: float
 
 
-def write_samples(path: Path, samples: list[Sample], environment: Mapping[str, str | int]) -> None:
-    """Write a line {"environment": ...} and then a line for each sample. A file of that name is replaced."""
-    lines = [{"environment": dict(environment)}, *map(asdict, samples)]
-    path.write_text("".join(f"{json.dumps(line)}\n" for line in lines), encoding="utf-8")
-
-
 def append_samples(path: Path, samples: list[Sample]) -> None:
     """Add a line for each sample."""
     with path.open("a", encoding="utf-8") as file:

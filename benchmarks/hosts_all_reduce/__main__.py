@@ -58,7 +58,7 @@ def main() -> None:
         competing=[*PEERS, *OURS],
         columns={"of bound": of_bound},
     )
-    publish(measure(asked), report, asked.results, asked.add)
+    publish(measure(asked), report, asked)
 
 
 def measure(asked: argparse.Namespace) -> Iterator[Sample]:

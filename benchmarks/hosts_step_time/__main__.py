@@ -22,7 +22,7 @@ from benchmarks.harness.hosts import RATES, Hosts, hosts
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
-from benchmarks.step_time.__main__ import COMPARISONS, COMPETING, CONTENDERS, MODELS
+from benchmarks.step_time.cases import COMPARISONS, COMPETING, CONTENDERS, MODELS
 
 DEFAULT_CONTENDERS = "alone,mpi_flat,ddp,hpctrain"
 LONGEST_SECONDS = 3600.0  # of one launch: what takes longer hangs
@@ -40,7 +40,7 @@ def main() -> None:
     asked = made.parse_args()
     enter_namespaces()
     report = Report("hosts_step_time", (__doc__ or "").strip(), "ms", COMPARISONS, COMPETING)
-    publish(measure(asked), report, asked.results, asked.add)
+    publish(measure(asked), report, asked)
 
 
 def measure(asked: argparse.Namespace) -> Iterator[Sample]:

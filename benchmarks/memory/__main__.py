@@ -33,7 +33,7 @@ def main() -> None:
         sample for ranks in asked.ranks for sample in launch_in_turns(programs, asked.repeats, partial(launch, ranks))
     )
     report = Report("memory", (__doc__ or "").strip(), "MiB", COMPARISONS, COMPETING)
-    publish(samples, report, asked.results, asked.add)
+    publish(samples, report, asked)
 
 
 def launch(ranks: int, program: Program, out: Path) -> None:

@@ -58,9 +58,10 @@ def main() -> None:
         enter_namespaces()
     publish(
         measure(asked),
-        Report("pipeline", (__doc__ or "").strip(), "ms", COMPARISONS, COMPETING),
-        asked.results,
-        asked.add,
+        Report(
+            "pipeline", (__doc__ or "").strip(), "ms", COMPARISONS, COMPETING, variant="cores" if asked.cores else ""
+        ),
+        asked,
     )
 
 

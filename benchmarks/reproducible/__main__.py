@@ -37,7 +37,7 @@ def main() -> None:
     made.add_argument("--contenders", type=some_of(CONTENDERS), default=",".join(CONTENDERS), help="comma-separated")
     asked = made.parse_args()
     report = Report("reproducible", (__doc__ or "").strip(), "ms", COMPARISONS)
-    publish(measure(asked), report, asked.results, asked.add)
+    publish(measure(asked), report, asked)
 
 
 def measure(asked: argparse.Namespace) -> Iterator[Sample]:

@@ -32,7 +32,7 @@ def main() -> None:
     asked = made.parse_args()
     comparisons = {"times alone": {"together": ["alone"]}}
     report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together"))
-    publish(measure(asked.ranks, asked.repeats), report, asked.results, asked.add)
+    publish(measure(asked.ranks, asked.repeats), report, asked)
 
 
 def measure(worlds: Sequence[int], repeats: int) -> Iterator[Sample]:

@@ -15,15 +15,17 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
 
 from benchmarks.harness.arguments import parser, positive
 from benchmarks.harness.hosts import RATES, hosts
-from benchmarks.harness.machine import describe_machine
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.page import aligned, digits, page
+from benchmarks.harness.result_files import (
+    read_environment,
+    result_files,
+)
 from benchmarks.sending_less.job_runs import Run, train_in_turns
 
 FIRST = "all_reduce"
@@ -52,29 +54,24 @@ def main() -> None:
     asked = _arguments()
     enter_namespaces()
     settings = {FIRST: [], **TABLES[asked.table]}
-    day = datetime.now(UTC).date().isoformat()
-    raw = asked.results / f"{day}-sending_less-{asked.table}-{Path(asked.job).stem}.jsonl"
-    with hosts(asked.link) as cluster:
-        runs = train_in_turns(settings, asked, cluster, raw)
-    table = [_HEADER, *(_line(name, runs) for name in settings)]
-    print(aligned(table))
-    environment = {
+    details = {
         "job": f"{asked.job}, {asked.ranks} ranks",
         "settings": " ".join(asked.set) or "as they come",
         "repeats": str(asked.repeats),
     }
-    text = page(
-        f"sending_less: {asked.table}",
-        (__doc__ or "").strip(),
-        {"Medians": table},
-        {**environment, **describe_machine()},
-    )
-    raw.with_suffix(".md").write_text(text, encoding="utf-8")
-    print(f"written: {raw} and {raw.with_suffix('.md')}")
+    with result_files("sending_less", asked, f"{asked.table}-{Path(asked.job).stem}") as files:
+        files.begin(details)
+        with hosts(asked.link) as cluster:
+            runs = train_in_turns(settings, asked, cluster, files.data)
+        table = [_HEADER, *(_line(name, runs) for name in settings)]
+        print(aligned(table))
+        title, explanation = f"sending_less: {asked.table}", (__doc__ or "").strip()
+        text = page(title, explanation, {"Medians": table}, read_environment(files.data))
+        files.page.write_text(text, encoding="utf-8")
 
 
 def _arguments() -> argparse.Namespace:
-    made = parser(__doc__, repeats=3)
+    made = parser(__doc__, repeats=3, in_parts=False)
     made.add_argument("table", choices=TABLES)
     made.add_argument("--job", default="jobs/digits_cnn.toml", help="job file")
     made.add_argument("--set", nargs="*", default=[], help="settings for all contenders, section.key=value")

@@ -55,11 +55,9 @@ def train_in_turns(
 ) -> list[Run]:
     """Train every contender (name -> its settings) once in each repeat, each with a seed of its own.
 
-    `asked` has job, set, ranks and repeats. A line for each run is written to `raw` as soon as it has ended.
+    `asked` has job, set, ranks and repeats. A line for each run is added to `raw` as soon as it has ended.
     """
     runs: list[Run] = []
-    raw.parent.mkdir(parents=True, exist_ok=True)
-    raw.write_text("")
     for seed, name in in_turns(contenders, asked.repeats):
         runs.append(train(name, asked.job, [*asked.set, *contenders[name]], asked.ranks, seed, cluster))
         with raw.open("a") as file:

@@ -17,14 +17,16 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.harness.arguments import parser, positive_numbers
 from benchmarks.harness.launch import finish, start, tuned
-from benchmarks.harness.machine import describe_machine
 from benchmarks.harness.page import aligned, page
-from benchmarks.harness.samples import Sample, append_samples, read_samples, write_samples
+from benchmarks.harness.result_files import (
+    read_environment,
+    result_files,
+)
+from benchmarks.harness.samples import Sample, append_samples, read_samples
 
 NUM_WEIGHTS = 24 * 1024 * 1024
 MIB = 2**20
@@ -45,14 +47,22 @@ FORMULAS: Mapping[tuple[str, str], Callable[[int], float]] = {
 
 def main() -> None:
     """Launch every case on worlds of each size, and publish what was measured beside the formula."""
-    made = parser(__doc__, repeats=1)
+    made = parser(__doc__, repeats=1, in_parts=False)
     made.add_argument("--ranks", type=positive_numbers, default="1,2,4", help="world sizes, comma-separated")
     asked = made.parse_args()
-    raw = asked.results / f"{datetime.now(UTC).date().isoformat()}-sharded_memory.jsonl"
-    environment = describe_machine()
-    write_samples(raw, [], environment)
+    with result_files("sharded_memory", asked) as files:
+        files.begin()
+        table = measure(asked.ranks, files.data)
+        print(aligned(table))
+        explanation = (__doc__ or "").strip()
+        text = page("sharded_memory", explanation, {"Memory of a rank": table}, read_environment(files.data))
+        files.page.write_text(text, encoding="utf-8")
+
+
+def measure(worlds: list[int], raw: Path) -> list[list[str]]:
+    """The table of all cases; their samples are added to `raw`."""
     table = [["ranks", "precision", "shard", "formula MiB", "measured", "most in a step"]]
-    for ranks in asked.ranks:
+    for ranks in worlds:
         for (precision, shard), formula in FORMULAS.items():
             samples = launch(ranks, precision, shard)
             append_samples(raw, samples)
@@ -61,10 +71,7 @@ def main() -> None:
             expected = formula(ranks) * NUM_WEIGHTS / MIB
             table.append([str(ranks), precision, shard, f"{expected:.0f}", measured, "" if shares else peak])
             print(*table[-1], flush=True)
-    print(aligned(table))
-    text = page("sharded_memory", (__doc__ or "").strip(), {"Memory of a rank": table}, environment)
-    raw.with_suffix(".md").write_text(text, encoding="utf-8")
-    print(f"written: {raw} and {raw.with_suffix('.md')}")
+    return table
 
 
 def launch(ranks: int, precision: str, shard: str) -> list[Sample]:

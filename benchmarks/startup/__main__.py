@@ -89,7 +89,7 @@ def main() -> None:
     made.add_argument("--ranks", type=positive_numbers, default="1,2,8", help="world sizes, comma-separated")
     asked = made.parse_args()
     samples = (sample for ranks in asked.ranks for sample in measure(ranks, asked.repeats))
-    publish(samples, Report("startup", (__doc__ or "").strip(), "s", COMPARISONS), asked.results, asked.add)
+    publish(samples, Report("startup", (__doc__ or "").strip(), "s", COMPARISONS), asked)
 
 
 def measure(ranks: int, repeats: int) -> Iterator[Sample]:

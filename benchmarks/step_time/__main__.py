@@ -21,11 +21,8 @@ from benchmarks.harness.arguments import parser, positive_numbers, some_of
 from benchmarks.harness.launch import finish, start, tuned
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
+from benchmarks.step_time.cases import COMPARISONS, COMPETING, CONTENDERS, MODELS
 
-MODELS = ("cnn", "mlp", "gpt", "mlp_adam")
-COMPETING = ("mpi_param", "mpi_flat", "ddp", "hpctrain", "hpctrain_unread")
-CONTENDERS = ("alone", *COMPETING)
-COMPARISONS = {f"times {base}": {name: [base] for name in COMPETING if name != base} for base in ("alone", "ddp")}
 LONGEST_SECONDS = 1800.0  # of one model on one world: what takes longer hangs
 
 
@@ -33,7 +30,7 @@ def main() -> None:
     """Start a world for each size and model, and publish what its ranks measured."""
     asked = _arguments()
     report = Report("step_time", (__doc__ or "").strip(), "ms", COMPARISONS, COMPETING)
-    publish(measure(asked), report, asked.results, asked.add)
+    publish(measure(asked), report, asked)
 
 
 def measure(asked: argparse.Namespace) -> Iterator[Sample]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import math
-import sys
 from pathlib import Path
 
 import torch
@@ -14,11 +12,11 @@ import hpctrain
 from benchmarks.harness.contenders import CONTENDERS, Training, gloo
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import WORKLOADS
+from benchmarks.harness.same_loss import check_losses, mean_loss
 from benchmarks.harness.samples import Sample, append_samples
 
 STEPS_PER_SAMPLE = {"cnn": 10, "mlp": 3, "gpt": 2, "mlp_adam": 3}
 # Sums of float32 in another order differ in the last of about 7 digits, and steps make differences grow.
-LOSS_TOLERANCE = 1e-5
 
 
 def main() -> None:
@@ -54,23 +52,6 @@ def measure(trainings: dict[str, Training], asked: argparse.Namespace) -> list[S
         Sample(case, name, repeat, slowest_rank_seconds(comm, trainings[name].step, steps))
         for repeat, name in in_turns(trainings, asked.repeats)
     ]
-
-
-def mean_loss(training: Training) -> float:
-    """The loss on the batches of all ranks. All ranks."""
-    with torch.no_grad():
-        mine = float(training.workload.loss(training.workload.model))
-    total: float = MPI.COMM_WORLD.allreduce(mine)
-    return total / MPI.COMM_WORLD.size
-
-
-def check_losses(losses: dict[str, float]) -> None:
-    """End the job unless all who communicate have the same loss: else they have not done the same work."""
-    if losses and not math.isclose(min(losses.values()), max(losses.values()), rel_tol=LOSS_TOLERANCE):
-        shown = ", ".join(f"{contender} {loss:.9g}" for contender, loss in losses.items())
-        if MPI.COMM_WORLD.rank == 0:
-            print(f"losses differ by more than {LOSS_TOLERANCE}: {shown}", file=sys.stderr, flush=True)
-        MPI.COMM_WORLD.Abort(1)
 
 
 if __name__ == "__main__":

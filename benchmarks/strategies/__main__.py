@@ -25,23 +25,24 @@ stopped goes on where it was. In the picture a line is the median of a contender
 from __future__ import annotations
 
 import argparse
-import json
-import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from itertools import product
 from math import inf
 from pathlib import Path
-from types import FrameType
 
 from benchmarks.harness.arguments import parser, some_of
 from benchmarks.harness.hosts import RATES
-from benchmarks.harness.machine import describe_machine
 from benchmarks.harness.measure import in_turns
 from benchmarks.harness.namespaces import enter_namespaces
 from benchmarks.harness.page import aligned, page
+from benchmarks.harness.result_files import (
+    KEPT,
+    ResultFiles,
+    read_environment,
+    result_files,
+)
 from benchmarks.strategies.contenders import ALONE, CONTENDERS
 from benchmarks.strategies.launch import ONE_NODE, SLOW_RANK, Workload, train
 from benchmarks.strategies.plot import draw
@@ -83,7 +84,6 @@ CASES: Mapping[str, tuple[str, str, Sequence[str]]] = {
     "cnn-node": ("cnn", ONE_NODE, ON_NODE),
     OTHERS: ("gpt", "100mbit", tuple(name for name in CONTENDERS if name not in ON_NODE)),
 }
-OF_RATES = "-rates"  # the end of the names of results that compare learning rates
 RATES_SEED = 1000  # the first of those on which learning rates are chosen, and nothing else
 SAME_RATE = "all_reduce"  # whose rate all exact ones have: they do the same arithmetic
 
@@ -93,20 +93,16 @@ def main() -> None:
     asked = _arguments()
     if any(CASES[case][1] in RATES for case in asked.cases):
         enter_namespaces()
-    signal.signal(signal.SIGTERM, _leave)
-    stem = f"{datetime.now(UTC).date().isoformat()}-strategies{OF_RATES if asked.rates else ''}"
-    raw = asked.results / f"{stem}.jsonl"
-    if not (asked.add and raw.exists()):
-        asked.results.mkdir(parents=True, exist_ok=True)
-        raw.write_text(json.dumps({"environment": dict(describe_machine())}) + "\n", encoding="utf-8")
     until = time.time() + 60 * asked.minutes
-    try:
-        for wanted in _plan_of_rates(asked) if asked.rates else _plan(asked):
-            workload = WORKLOADS[wanted[0].workload]
-            # A learning rate that misses the target has lost, and needs no further steps.
-            train(replace(workload, target=inf) if asked.rates else workload, wanted, raw, until)
-    finally:
-        _publish(raw, asked)
+    with result_files("strategies", asked, "rates" if asked.rates else "") as files:
+        files.begin()
+        try:
+            for wanted in _plan_of_rates(asked) if asked.rates else _plan(asked):
+                workload = WORKLOADS[wanted[0].workload]
+                # A learning rate that misses the target has lost, and needs no further steps.
+                train(replace(workload, target=inf) if asked.rates else workload, wanted, files.data, until)
+        finally:
+            _publish(files, asked)
 
 
 def _arguments() -> argparse.Namespace:
@@ -126,10 +122,6 @@ def _arguments() -> argparse.Namespace:
 
 def _factors(text: str) -> list[float]:
     return [float(part) for part in text.split(",")]
-
-
-def _leave(number: int, _: FrameType | None) -> None:
-    raise SystemExit(128 + number)
 
 
 def _plan(asked: argparse.Namespace) -> Iterator[list[Run]]:
@@ -168,33 +160,35 @@ def _tuned_as(workload: str, place: str, name: str) -> Entry:
 
 
 def _rates(results: Path) -> Mapping[Entry, float]:
-    """What all comparisons of learning rates say; nothing where there is none."""
-    runs = [run for raw in results.glob(f"*-strategies{OF_RATES}.jsonl") for run in read_runs(raw)]
-    return best_factors(runs, {name: its.target for name, its in WORKLOADS.items()})
+    """The best factors of the kept comparison of learning rates, and of the one in `results` if there is one."""
+    paths = [folder / "strategies" / "result-rates.jsonl" for folder in (KEPT, results)]
+    runs = [*{run.key: run for path in paths if path.exists() for run in read_runs(path)}.values()]
+    return best_factors(runs, {name: workload.target for name, workload in WORKLOADS.items()})
 
 
-def _publish(raw: Path, asked: argparse.Namespace) -> None:
-    """Write the page and the picture beside `raw`."""
-    runs = read_runs(raw)
+def _publish(files: ResultFiles, asked: argparse.Namespace) -> None:
+    """Write the page and the picture."""
+    runs = read_runs(files.data)
     if not runs:
         return
-    environment = json.loads(raw.read_text(encoding="utf-8").partition("\n")[0])["environment"]
-    words = (__doc__ or "").strip()
+    environment = read_environment(files.data)
+    explanation = (__doc__ or "").strip()
     if asked.rates:
         table = rates_table(runs, WORKLOADS)
         print(aligned(table))
-        text = page("strategies: learning rates", words, {"Samples to the target; loss at the end": table}, environment)
+        text = page(
+            "strategies: learning rates", explanation, {"Samples to the target; loss at the end": table}, environment
+        )
     else:
         found = cells(runs, WORKLOADS)
-        draw(found, raw.with_suffix(".png"))
+        draw(found, files.plot)
         for cell in found:
             print(f"{cell.workload}, {cell.place}", aligned(cell.table()), *cell.conclusions(), sep="\n", end="\n\n")
-        picture = f"![loss against time]({raw.stem}.png)"
-        text = page("strategies", f"{words}\n\n{picture}\n\n{sections(found)}", {}, environment)
+        picture = f"![loss against time]({files.plot.name})"
+        text = page("strategies", f"{explanation}\n\n{picture}\n\n{sections(found)}", {}, environment)
         if asked.page:
             fill_in(asked.page, found[0].table())
-    raw.with_suffix(".md").write_text(text, encoding="utf-8")
-    print(f"written: {raw} and {raw.with_suffix('.md')}", flush=True)
+    files.page.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

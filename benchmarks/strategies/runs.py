@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from statistics import fmean
+
+from benchmarks.harness.result_files import (
+    read_measurements,
+)
 
 Entry = tuple[str, str, str]  # workload, place, contender
 
@@ -93,5 +96,4 @@ def best_factors(runs: Sequence[Run], targets: Mapping[str, float]) -> Mapping[E
 
 def read_runs(raw: Path) -> list[Run]:
     """Those of a file, in order."""
-    lines = [json.loads(line) for line in raw.read_text(encoding="utf-8").splitlines()]
-    return [Run(**line) for line in lines if "environment" not in line]
+    return [Run(**line) for line in read_measurements(raw)]

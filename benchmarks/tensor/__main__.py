@@ -50,10 +50,9 @@ def main() -> None:
     asked = made.parse_args()
     if asked.links != ["memory"]:
         enter_namespaces()
-    name, unit = ("tensor_memory", "MiB") if asked.memory else ("tensor", "ms")
-    publish(
-        measure(asked), Report(name, (__doc__ or "").strip(), unit, COMPARISONS, COMPETING), asked.results, asked.add
-    )
+    variant, unit = ("memory", "MiB") if asked.memory else ("", "ms")
+    report = Report("tensor", (__doc__ or "").strip(), unit, COMPARISONS, COMPETING, variant=variant)
+    publish(measure(asked), report, asked)
 
 
 def measure(asked: argparse.Namespace) -> Iterator[Sample]:

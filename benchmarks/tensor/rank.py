@@ -16,9 +16,9 @@ import hpctrain
 from benchmarks.harness.contenders import gloo
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import sgd
+from benchmarks.harness.peak_memory import warm_up
 from benchmarks.harness.pss import mappings, total
 from benchmarks.harness.samples import Sample, append_samples
-from benchmarks.sharded_memory.rank import warm_up
 from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel

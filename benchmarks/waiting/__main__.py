@@ -58,7 +58,7 @@ def main() -> None:
         for ranks in asked.ranks
         for sample in launch_in_turns(chosen, asked.repeats, partial(launch, asked, ranks))
     )
-    publish(samples, report, asked.results, asked.add)
+    publish(samples, report, asked)
 
 
 def launch(asked: argparse.Namespace, ranks: int, program: Program, out: Path) -> None:

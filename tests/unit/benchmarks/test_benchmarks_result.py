@@ -1,13 +1,14 @@
-"""Results are kept as they come, and added to."""
+"""Results are written as they come and added to; only a complete run replaces the kept one."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import signal
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import result
+from benchmarks.harness import arguments, result_files
 from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
 
@@ -15,9 +16,20 @@ REPORT = Report("made_up", "How long?", "ms", {"times a": {"b": ["a"]}}, ["a", "
 
 
 @pytest.fixture(autouse=True)
-def _machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The real one would be asked for its MPI."""
-    monkeypatch.setattr(result, "describe_machine", lambda: {"cores": 2})
+def _in_tmp_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    """A kept result in kept/, runs in latest/, and a machine that is not asked for its MPI."""
+    monkeypatch.setattr(result_files, "describe_machine", lambda: {"cores": 2})
+    monkeypatch.setattr(result_files, "KEPT", tmp_path / "kept")
+    monkeypatch.setattr(arguments, "LATEST", tmp_path / "latest")
+    (tmp_path / "kept" / "made_up").mkdir(parents=True)
+    (tmp_path / "kept" / "made_up" / "result.md").write_text("earlier")
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+def run(samples: Iterable[Sample], *options: str) -> None:
+    publish(samples, REPORT, arguments.parser(None, repeats=3).parse_args(options))
 
 
 def turn(ranks: int, *repeats: int) -> list[Sample]:
@@ -26,51 +38,75 @@ def turn(ranks: int, *repeats: int) -> list[Sample]:
     return [Sample({"ranks": ranks}, name, n, cost * (n + 1)) for n in repeats for name, cost in costs.items()]
 
 
-def kept(folder: Path) -> list[Sample]:
-    (raw,) = folder.glob("*-made_up.jsonl")
-    return list(read_samples(raw))
+def samples(folder: Path) -> list[Sample]:
+    return list(read_samples(folder / "made_up" / "result.jsonl"))
 
 
 def page(folder: Path) -> str:
-    (text,) = folder.glob("*-made_up.md")
-    return text.read_text()
+    return (folder / "made_up" / "result.md").read_text()
 
 
-def test_samples_and_their_page_are_written(tmp_path: Path) -> None:
-    publish(turn(2, 0, 1), REPORT, tmp_path / "new", add=False)
-    assert kept(tmp_path / "new") == turn(2, 0, 1)
-    assert "| 2 | 750 | 1500 | a | b |" in page(tmp_path / "new")
-    assert "| 2 | b | 1500 | 1250 to 1750 | 2.00 (2.00 to 2.00) | worst |" in page(tmp_path / "new")
-    assert "- cores: 2\n- peer x: X 1.0\n" in page(tmp_path / "new")
+def test_a_run_without_options_replaces_the_kept_result(tmp_path: Path) -> None:
+    run(turn(2, 0, 1))
+    assert samples(tmp_path / "kept") == turn(2, 0, 1)
+    assert "| 2 | 750 | 1500 | a | b |" in page(tmp_path / "kept")
+    assert "| 2 | b | 1500 | 1250 to 1750 | 2.00 (2.00 to 2.00) | worst |" in page(tmp_path / "kept")
+    assert page(tmp_path / "kept").endswith("- command: `python -m benchmarks.made_up`\n- cores: 2\n- peer x: X 1.0\n")
 
 
-def test_a_second_run_replaces_the_first(tmp_path: Path) -> None:
-    publish(turn(2, 0, 1), REPORT, tmp_path, add=False)
-    publish(turn(4, 0), REPORT, tmp_path, add=False)
-    assert kept(tmp_path) == turn(4, 0)
+def test_a_run_with_options_replaces_it_only_with_keep(tmp_path: Path) -> None:
+    run(turn(2, 0), "--repeats", "1")
+    assert page(tmp_path / "kept") == "earlier"
+    assert samples(tmp_path / "latest") == turn(2, 0)
+    run(turn(4, 0), "--repeats", "1", "--keep")
+    assert samples(tmp_path / "kept") == turn(4, 0)
+
+
+def test_a_variant_is_kept_beside_the_result(tmp_path: Path) -> None:
+    run(turn(2, 0), "--variant", "slow", "--keep")
+    names = {path.name for path in (tmp_path / "kept" / "made_up").iterdir()}
+    assert names == {"result.md", "result-slow.md", "result-slow.jsonl"}
+    assert page(tmp_path / "kept") == "earlier"
+
+
+def test_the_command_on_the_page_has_no_absolute_path(tmp_path: Path) -> None:
+    run(turn(2, 0), "--results", str(tmp_path / "other"))
+    assert "`python -m benchmarks.made_up --results PATH`" in page(tmp_path / "other")
 
 
 def test_added_repeats_are_numbered_on_case_by_case(tmp_path: Path) -> None:
-    publish(turn(2, 0, 1), REPORT, tmp_path, add=False)
-    publish([*turn(2, 0), *turn(4, 0)], REPORT, tmp_path, add=True)
-    assert [(sample.case["ranks"], sample.repeat) for sample in kept(tmp_path)] == [
+    run(turn(2, 0, 1))
+    run([*turn(2, 0), *turn(4, 0)], "--add")
+    assert [(sample.case["ranks"], sample.repeat) for sample in samples(tmp_path / "latest")] == [
         *[(2, 0), (2, 0), (2, 1), (2, 1)],
         *[(2, 2), (2, 2), (4, 0), (4, 0)],
     ]
 
 
-def test_what_was_measured_before_a_failure_is_kept_and_shown(tmp_path: Path) -> None:
+def test_parts_from_two_machines_name_both(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run(turn(2, 0))
+    monkeypatch.setattr(result_files, "describe_machine", lambda: {"cores": 8})
+    run(turn(4, 0), "--add")
+    assert "differ in: cores\n" in capsys.readouterr().err
+    assert "made_up`; `python -m benchmarks.made_up --add`\n- cores: 2; 8\n" in page(tmp_path / "latest")
+
+
+def test_a_run_that_fails_shows_its_samples_and_leaves_the_kept_result(tmp_path: Path) -> None:
     def failing() -> Iterator[Sample]:
         yield from turn(2, 0)
         raise SystemExit("a rank died")
 
     with pytest.raises(SystemExit, match="a rank died"):
-        publish(failing(), REPORT, tmp_path, add=False)
-    assert kept(tmp_path) == turn(2, 0)
-    assert "| 2 | a |" in page(tmp_path)
+        run(failing())
+    assert samples(tmp_path / "latest") == turn(2, 0)
+    assert "| 2 | a |" in page(tmp_path / "latest")
+    assert page(tmp_path / "kept") == "earlier"
 
 
-def test_a_run_that_measures_nothing_leaves_earlier_results_alone(tmp_path: Path) -> None:
-    publish(turn(2, 0), REPORT, tmp_path, add=False)
-    publish([], REPORT, tmp_path, add=False)
-    assert kept(tmp_path) == turn(2, 0)
+def test_a_run_that_measures_nothing_changes_nothing(tmp_path: Path) -> None:
+    run(turn(2, 0), "--repeats", "1")
+    run([])
+    assert samples(tmp_path / "latest") == turn(2, 0)
+    assert page(tmp_path / "kept") == "earlier"

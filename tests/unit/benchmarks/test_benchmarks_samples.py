@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from benchmarks.harness.measure import in_turns
-from benchmarks.harness.samples import Sample, append_samples, read_samples, write_samples
+from benchmarks.harness.samples import Sample, append_samples, read_samples
 
 SAMPLES = [Sample({"model": "gpt", "ranks": 8}, "ddp", 3, 0.1234567890123), Sample({"ranks": 1}, "alone", 0, 2.0)]
 
@@ -24,11 +24,3 @@ def test_samples_are_read_as_they_were_written(tmp_path: Path) -> None:
     append_samples(path, SAMPLES[:1])
     append_samples(path, SAMPLES[1:])
     assert list(read_samples(path)) == SAMPLES
-
-
-def test_a_result_has_its_environment_in_the_first_line_and_replaces_an_older_one(tmp_path: Path) -> None:
-    path = tmp_path / "result.jsonl"
-    write_samples(path, SAMPLES, {"cores": 1})
-    write_samples(path, SAMPLES[:1], {"cores": 2})
-    assert path.read_text().splitlines()[0] == '{"environment": {"cores": 2}}'
-    assert list(read_samples(path)) == SAMPLES[:1]

@@ -1,0 +1,57 @@
+"""Every benchmark can be imported and started, has a result, and is in the index."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.machine import ROOT
+
+FOLDER = ROOT / "benchmarks"
+NAMES = sorted(path.parent.name for path in FOLDER.glob("*/__main__.py"))
+WITHOUT_RESULT = {"peers", "gpu_collectives", "compositions"}  # an installer; needs a GPU; has its page in docs/
+
+# In a process of its own, since rank programs load MPI and register a backend with torch.
+IMPORT_ALL = """
+import importlib, sys, mpi4py
+mpi4py.rc.initialize = False
+for name in sys.argv[1:]:
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if error.name not in ("cupy", "horovod"):
+            raise
+    print(name)
+"""
+
+
+def test_every_module_can_be_imported() -> None:
+    pytest.importorskip("torch")
+    pytest.importorskip("mpi4py")
+    modules = [f"benchmarks.{path.parent.name}.{path.stem}" for path in sorted(FOLDER.glob("*/*.py"))]
+    done = subprocess.run([sys.executable, "-c", IMPORT_ALL, *modules], cwd=ROOT, capture_output=True, text=True)
+    assert done.stdout.split() == modules, done.stderr
+    assert "benchmarks.step_time.rank" in modules
+
+
+def test_a_benchmark_starts_by_its_path_from_any_folder(tmp_path: Path) -> None:
+    command = [sys.executable, str(FOLDER / "saving.py"), "--repeats", "0"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 2
+    assert "--repeats: 0, and must be at least 1" in done.stderr
+    links = {path.stem: path.resolve() for path in FOLDER.glob("[!_]*.py")}
+    assert links.keys() <= {*NAMES}
+    assert {*links.values()} == {FOLDER.resolve() / "harness" / "run_by_path.py"}
+
+
+@pytest.mark.parametrize("name", sorted({*NAMES} - WITHOUT_RESULT))
+def test_results_are_in_the_index_and_say_how_they_were_measured(name: str) -> None:
+    pages = [*(FOLDER / name).glob("*.md")]
+    assert pages
+    for page in pages:
+        assert f"]({name}/{page.name})" in (FOLDER / "README.md").read_text()
+        assert {"command", "CPU", "torch", "MPI", "git"} <= {*re.findall(r"^- (\w+): ", page.read_text(), re.MULTILINE)}
