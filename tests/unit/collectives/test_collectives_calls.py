@@ -236,5 +236,7 @@ def test_some_lengths_may_differ() -> None:
         calls.check(comm.split(0, comm.rank), lambda array: "")
         collective(calls, "all_gather", PayloadInfo(np.dtype("f4"), 8 * comm.rank, "(any, 2)"))
         collective(calls, "all_to_all", PayloadInfo(np.dtype("f4"), 8 * comm.rank))
+        with pytest.raises(CommunicationError, match=r"all_gather of float32 \(any, 2\)"):
+            collective(calls, "all_gather", PayloadInfo(np.dtype("f4"), 8, f"(any, {1 + comm.rank})"))
 
     run(3, on_rank)

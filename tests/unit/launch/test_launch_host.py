@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import os
 import platform
+import shutil
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,7 +19,7 @@ def test_this_host() -> None:
     assert host.cpu
     assert host.cores >= 1
     assert host.memory_bytes > 2**20
-    assert host.shared_memory_bytes >= 0
+    assert 0 < host.shared_memory_bytes <= shutil.disk_usage("/dev/shm").total
 
 
 def test_cpu_model(tmp_path: Path) -> None:

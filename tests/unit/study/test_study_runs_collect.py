@@ -39,7 +39,7 @@ def test_rows_fits_and_what_they_are_of(tmp_path: Path) -> None:
     assert (first.startup_seconds, study.runs[4].peak_rss_bytes, study.runs[4].bytes_sent) == (1.5, 103, 3000)
     assert first.step_seconds == pytest.approx(0.0643, rel=0.01)
     assert study.runs[4].ranks_per_core == 2
-    assert [row.case.allocation.world_size for row in study.fits[""].left_out.rows]
+    assert [row.case.allocation.world_size for row in study.fits[""].left_out.rows] == [1, 2, 4, 2, 4]
     assert study.description[0] == "model: cnn, 1,000 weights, float32, numpy"
     assert (study.name, study.target, study.forecasts) == ("digits_cnn", "test_accuracy=0.2", {})
     assert study.environment["nodes"][0]["cpu"] == "fast"
