@@ -12,7 +12,9 @@ from mpi4py import MPI
 import hpctrain
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.samples import Sample, append_samples
-from hpctrain.checkpoint.writer import Held, Writer
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save as save_checkpoint
+from hpctrain.checkpoint.snapshot import Held
 from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
 
@@ -30,9 +32,7 @@ def main() -> None:
     for repeat, name in in_turns(states, repeats):
 
         def save(held: list[Held] = states[name]) -> None:
-            writer = Writer(group.comm, folder / "checkpoints", 1, {})
-            writer.write(held)
-            writer.finish()
+            save_checkpoint(group.comm, Folder(folder / "checkpoints"), 1, {}, held)
 
         seconds = slowest_rank_seconds(comm, save, calls=1, warm_up=int(repeat == 0))
         samples.append(Sample({"ranks": comm.size}, name, repeat, seconds))

@@ -1,1 +1,1 @@
-"""Checkpoints on disk: `store` writes and reads them, `manifest` lists their contents."""
+"""Checkpoints. A save is `snapshot`, `write`, `publish`; `reader` reads one. All of it goes through a `storage`."""

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import CheckpointError, HpctrainError, InputError
 from hpctrain.printable import encodable, one_line, say
 
@@ -67,14 +70,14 @@ def _print_each(path: Path, check: Callable[[Checkpoint], object], good: str) ->
     from hpctrain.checkpoint.reader import Checkpoint
 
     rows, problems = [], []
-    for place in reversed(_found(path)):
+    for storage, name in reversed(_found(path)):
         try:
-            checkpoint = Checkpoint(place)
+            checkpoint = Checkpoint(storage, name)
             check(checkpoint)
             by = f"{checkpoint.state.get('strategy', '')}, {checkpoint.state.get('world_size', '?')} ranks"
             rows.append((f"{checkpoint.step}", checkpoint.written, f"{checkpoint.num_bytes:,}", by, good))
         except CheckpointError as error:
-            rows.append((place.name.lstrip(".").removeprefix("step-").lstrip("0") or "0", "", "", "", "DAMAGED"))
+            rows.append((manifest.step_of(name), "", "", "", "DAMAGED"))
             problems.append(f"{error}")
     _print_table(("step", "written (UTC)", "bytes", "written by", "state"), rows, numbers=(0, 2))
     for problem in problems:
@@ -100,8 +103,7 @@ def _export(given: Namespace) -> int:
 
     if given.file.exists():
         raise InputError(f"{given.file} already exists: use another name, or remove it")
-    checkpoint = _newest(given.path)
-    checkpoint.verify()
+    checkpoint = _newest(given.path).verify()
     num_arrays = export(checkpoint, given.file)
     say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}")
     return 0
@@ -112,23 +114,22 @@ def _newest(path: Path) -> Checkpoint:
     from hpctrain.checkpoint.reader import Checkpoint
 
     problems = []
-    for place in _found(path):
+    for storage, name in _found(path):
         try:
-            return Checkpoint(place)
+            return Checkpoint(storage, name)
         except CheckpointError as error:
             problems.append(f"{error}")
     raise CheckpointError("; ".join(problems))
 
 
-def _found(path: Path) -> list[Path]:
+def _found(path: Path) -> list[tuple[Storage, str]]:
     """All checkpoints, newest first. Raises InputError if `path` does not exist, CheckpointError if there is none."""
-    from hpctrain.checkpoint import store
-
     if not path.exists():
         raise InputError(f"{path} does not exist")
-    if path.name.startswith("step-") or (path / "manifest.json").exists():
-        return [path]
-    found = store.found(path) or [its for folder in sorted(path.glob("*/")) for its in store.found(folder)]
+    if path.name.startswith("step-") or (path / manifest.NAME).exists():
+        return [(Folder(path.parent), path.name)]
+    folders = [Folder(path)] if Folder(path).names() else [Folder(inner) for inner in sorted(path.glob("*/"))]
+    found: list[tuple[Storage, str]] = [(folder, name) for folder in folders for name in manifest.newest_first(folder)]
     if not found:
         raise CheckpointError(f"there is no checkpoint in {path}")
     return found

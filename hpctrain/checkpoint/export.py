@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.tensor_file import num_bytes, write_tensors
+from hpctrain.checkpoint.tensor_file import encode_tensors, num_bytes
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import whole
 from hpctrain.whole_file import room_for, whole_file, why_not_written
@@ -35,8 +35,7 @@ def export(checkpoint: Checkpoint, path: Path) -> int:
     arrays = {name: _Array(checkpoint, f"model/{name}") for name in checkpoint.names("model")}
     try:
         with whole_file(path) as file:
-            for _ in write_tensors(file, arrays):
-                pass
+            file.writelines(encode_tensors(arrays))
     except OSError as error:
         needed, why = sum(map(num_bytes, arrays.values())), why_not_written(error, path)
         raise CheckpointError(f"cannot write {path}: {why}; {room_for(path, needed, why)}") from error

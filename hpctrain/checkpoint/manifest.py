@@ -1,6 +1,13 @@
-"""The manifest of a checkpoint: a list of its files, with sizes and checksums.
+"""The manifest of a checkpoint: a list of its files, with sizes and checksums, and its place in the run.
 
-`manifest.json` is the last file written into a checkpoint, so a directory without one is incomplete:
+    step-00000100/
+      model.safetensors  optimizer.safetensors   arrays; or several files of each kind, see `snapshot`
+      rank-0003.safetensors                      state of a single rank, for some strategies
+      state.json                                 plain numbers and strings
+      manifest.json
+
+There is no pickle, so loading a checkpoint cannot run code. `manifest.json` is written last, so a checkpoint without
+one is incomplete. It contains:
 
     format    version of this layout
     step      training steps done
@@ -14,22 +21,33 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import json
-import os
-import stat
+import math
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
+from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import CheckpointError
+from hpctrain.layout.shards import Shard
 from hpctrain.version import __version__
 
 NAME = "manifest.json"
+STATE = "state.json"
 FORMAT = 2
 READ_FORMATS = (1, 2)  # version 1 had only whole arrays, in one file for each kind
+
+
+def name_of(step: int) -> str:
+    """The name of a checkpoint in its storage."""
+    return f"step-{step:08d}"
+
+
+def step_of(name: str) -> str:
+    """The step in the name of a checkpoint, for messages; the name if it has none."""
+    return match[1] if (match := re.search(r"step-0*(\d+)", name)) else name
 
 
 def build(step: int, sequence: int, files: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
@@ -45,76 +63,89 @@ def build(step: int, sequence: int, files: Mapping[str, Mapping[str, Any]]) -> d
     return {**manifest, "checksum": _checksum(manifest)}
 
 
-def describe(path: Path) -> dict[str, Any]:
-    """The entry of a file without tensors, in its current state. Raises OSError if it cannot be read back."""
-    return {"bytes": path.stat().st_size, "sha256": _digest(path)}
+def tensor_entry(shard: Shard, dtype: str) -> dict[str, Any]:
+    """The entry of an array, or of a part of one, in that of its file."""
+    entry: dict[str, Any] = {"dtype": dtype, "shape": [*shard.shape]}
+    if shard.is_whole:
+        return entry
+    name, starts = shard.name.partition("/")[2], [cut.start for cut in shard.slices]
+    return {**entry, "name": name, "global_shape": [*shard.global_shape], "starts": starts}
 
 
-def load(directory: Path) -> dict[str, Any]:
-    """The manifest in `directory`, after a check that it is undamaged.
+def load(storage: Storage, name: str) -> dict[str, Any]:
+    """The manifest of a checkpoint, after a check that it is undamaged.
 
     Raises CheckpointError if it is missing, damaged, or in a format unknown to this version.
     """
+    location = storage.location(name)
     try:
-        manifest = load_json(directory / NAME)
+        manifest = load_json(storage, name, NAME)
     except FileNotFoundError:
-        if not directory.exists():
-            raise CheckpointError(f"there is no checkpoint at {directory}") from None
-        raise CheckpointError(
-            f"{directory}: {NAME} is missing: this is not a checkpoint, or it is incomplete"
-        ) from None
+        _sizes(storage, name)  # raises if there is nothing at all
+        raise CheckpointError(f"{location}: {NAME} is missing: this is not a checkpoint, or it is incomplete") from None
     except OSError as error:
-        raise CheckpointError(f"{directory}: {NAME} cannot be read: {error.strerror}") from error
+        raise CheckpointError(f"{location}: {NAME} cannot be read: {error.strerror}") from error
     except ValueError as error:
-        raise CheckpointError(f"{directory}: {NAME} is damaged: it is not JSON ({error})") from None
+        raise CheckpointError(f"{location}: {NAME} is damaged: it is not JSON ({error})") from None
     if not isinstance(manifest, dict) or "format" not in manifest:
-        raise CheckpointError(f"{directory}: {NAME} is damaged: it contains no format version")
+        raise CheckpointError(f"{location}: {NAME} is damaged: it contains no format version")
     if manifest["format"] not in READ_FORMATS:
         raise CheckpointError(
-            f"{directory}: {NAME} has format {manifest['format']!r}, but this version of hpctrain only reads "
+            f"{location}: {NAME} has format {manifest['format']!r}, but this version of hpctrain only reads "
             "formats 1 and 2"
         )
     if manifest.pop("checksum", None) != _checksum(manifest):
-        raise CheckpointError(f"{directory}: {NAME} is damaged: its checksum does not match its content")
+        raise CheckpointError(f"{location}: {NAME} is damaged: its checksum does not match its content")
     if wrong := _malformed(manifest):
-        raise CheckpointError(f"{directory}: {NAME} is damaged: it has no valid {wrong}")
+        raise CheckpointError(f"{location}: {NAME} is damaged: it has no valid {wrong}")
     return manifest
 
 
-def load_json(path: Path) -> Any:
-    """The content of a JSON file. Raises OSError, also for a pipe or a device, and ValueError if it is not JSON."""
-    if not stat.S_ISREG(path.stat().st_mode):  # reading it might never end
-        raise OSError(errno.EINVAL, "it is no regular file")
-    try:
-        return json.loads(path.read_bytes())
-    except RecursionError:
-        raise ValueError("nested too deeply") from None
-
-
-def check_sizes(directory: Path, manifest: Mapping[str, Any]) -> None:
-    """Raise CheckpointError if a file is missing or its size differs from the manifest."""
-    try:
-        found = {entry.name: entry.stat() for entry in os.scandir(directory) if entry.name in manifest["files"]}
-    except OSError as error:
-        raise CheckpointError(f"{directory} cannot be read: {error.strerror}") from error
-    for name, entry in manifest["files"].items():
-        if name not in found:  # nor is a path that leads elsewhere
-            raise CheckpointError(f"{directory}: {name!r} is missing")
-        if not stat.S_ISREG(found[name].st_mode):
-            raise CheckpointError(f"{directory}: {name} is damaged: it is not a regular file")
-        if (size := found[name].st_size) != entry["bytes"]:
-            raise CheckpointError(f"{directory}: {name} is damaged: it has {size:,} bytes of {entry['bytes']:,}")
-
-
-def check_contents(directory: Path, files: Mapping[str, Mapping[str, Any]]) -> None:
-    """Raise CheckpointError if the content of one of these files has changed. Reads each once."""
-    for name, entry in files.items():
+def load_json(storage: Storage, name: str, file: str) -> Any:
+    """The content of a file of a checkpoint. Raises OSError, and ValueError if it is not JSON."""
+    with storage.open(name, file) as opened:
         try:
-            digest = _digest(directory / name)
-        except OSError as error:
-            raise CheckpointError(f"{directory}: {name} cannot be read: {error.strerror}") from error
-        if digest != entry.get("sha256"):
-            raise CheckpointError(f"{directory}: {name} is damaged: its SHA-256 differs from the manifest")
+            return json.loads(opened.read())
+        except RecursionError:
+            raise ValueError("nested too deeply") from None
+
+
+def check_sizes(storage: Storage, name: str, manifest: Mapping[str, Any]) -> None:
+    """Raise CheckpointError if a file is missing or its size differs from the manifest."""
+    location, sizes = storage.location(name), _sizes(storage, name)
+    for file, entry in manifest["files"].items():
+        if file not in sizes:  # nor is a path that leads elsewhere
+            raise CheckpointError(f"{location}: {file!r} is missing, or is not a regular file")
+        if sizes[file] != entry["bytes"]:
+            raise CheckpointError(f"{location}: {file} is damaged: it has {sizes[file]:,} bytes of {entry['bytes']:,}")
+
+
+def newest_first(storage: Storage) -> list[str]:
+    """The names of all checkpoints, from the one written last: the highest step, unless a run went back."""
+    return sorted(storage.names(), key=lambda name: (_sequence(storage, name), name), reverse=True)
+
+
+def next_sequence(storage: Storage) -> int:
+    """The place of the next checkpoint in the order of writing."""
+    sequences = (_sequence(storage, name) for name in storage.names())
+    return 1 + max((int(sequence) for sequence in sequences if sequence < math.inf), default=0)
+
+
+def _sequence(storage: Storage, name: str) -> float:
+    """Position of a checkpoint in the order of writing; an unreadable one may be the newest, and is listed first."""
+    try:
+        return int(load(storage, name)["sequence"])
+    except CheckpointError:
+        return math.inf
+
+
+def _sizes(storage: Storage, name: str) -> dict[str, int]:
+    try:
+        return storage.sizes(name)
+    except FileNotFoundError:
+        raise CheckpointError(f"there is no checkpoint at {storage.location(name)}") from None
+    except OSError as error:
+        raise CheckpointError(f"{storage.location(name)} cannot be read: {error.strerror}") from error
 
 
 def _malformed(manifest: Mapping[str, Any]) -> str:
@@ -127,11 +158,6 @@ def _malformed(manifest: Mapping[str, Any]) -> str:
     wrong = [name for name, value in numbers.items() if type(value) is not int or value < 0]
     wrong += [] if isinstance(manifest.get("written"), str) else ["written"]
     return ", ".join(wrong)
-
-
-def _digest(path: Path) -> str:
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _checksum(manifest: Mapping[str, Any]) -> str:

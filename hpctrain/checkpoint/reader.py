@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections.abc import Mapping
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
 
 from hpctrain.checkpoint import manifest
-from hpctrain.checkpoint.tensor_file import code_of
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.storage import Location, Storage
+from hpctrain.checkpoint.tensor_file import code_of, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
 
-STATE = "state.json"
+_MOST_OPEN_FILES = 32
 _NUMBER = re.compile(r"(-\d+-of-\d+)?\.safetensors$")  # the part of a file name after the kind of its arrays
 
 
@@ -29,6 +34,11 @@ class FilePart:
     slices: Slices
     file: str
     key: str
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Shape of the part."""
+        return tuple(cut.stop - cut.start for cut in self.slices)
 
 
 @dataclass(frozen=True)
@@ -49,7 +59,7 @@ class Checkpoint:
     """A complete checkpoint, from which any rank reads what it needs.
 
     Attributes:
-        path: its directory.
+        path: where it is.
         step: number of completed training steps.
         state: plain numbers and strings, through JSON (a tuple becomes a list).
         arrays: by name: "model/0.weight", "optimizer/0.weight/exp_avg", "rank-0003/...".
@@ -57,21 +67,25 @@ class Checkpoint:
         num_bytes: on disk.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, storage: Storage, name: str) -> None:
         """Raises CheckpointError if a file is missing or has a wrong size, or if the manifest is invalid.
 
         Contents of array files are checked by `verify`.
         """
-        content = manifest.load(path)
-        manifest.check_sizes(path, content)
-        self.path = path
+        content = manifest.load(storage, name)
+        manifest.check_sizes(storage, name, content)
+        self._storage, self._name = storage, name
+        self.path = storage.location(name)
         self.step: int = content["step"]
         self.written: str = content["written"][:19]
         self._files: Mapping[str, Mapping[str, Any]] = content["files"]
         self.num_bytes = sum(entry["bytes"] for entry in self._files.values())
-        self._opened: dict[str, Any] = {}
-        self.arrays = _arrays(path, self._files)
-        self.state = _read_state(path)
+        self._positions: dict[str, dict[str, int]] = {}  # of the tensors in each file that has been read
+        self._opened: dict[str, BinaryIO] = {}
+        self._closing = ExitStack()
+        weakref.finalize(self, self._closing.close)
+        self.arrays = _arrays(self.path, self._files)
+        self.state = _read_state(storage, name)
 
     def names(self, kind: str) -> list[str]:
         """The names of the arrays of one kind, "model" for instance, without the kind."""
@@ -84,67 +98,78 @@ class Checkpoint:
         """
         stored = self.arrays[name]
         wanted = whole(stored.shape) if slices is None else slices
+        result = np.empty([cut.stop - cut.start for cut in wanted], np.dtype(stored.dtype).newbyteorder("<"))
         for part in stored.parts:
-            if part.slices == wanted:
-                return self._get(part, None)
-        result = np.empty([cut.stop - cut.start for cut in wanted], stored.dtype)
-        for part in stored.parts:
-            common = overlap(wanted, part.slices)
-            if common is not None:
-                result[moved(common, wanted)] = self._get(part, moved(common, part.slices))
-        return result
+            if (common := overlap(wanted, part.slices)) is not None:
+                into = result[moved(common, wanted) or ...]
+                with self._reading(part.file) as opened:
+                    position = self._tensors(part.file, opened)[part.key]
+                    read_box(opened, position, part.shape, moved(common, part.slices), into)
+        return result.astype(stored.dtype, copy=False)
 
-    def verify(self, part: int = 0, parts: int = 1) -> None:
-        """Read every byte, or one part of the files; raises CheckpointError if any has changed."""
-        mine = dict([*self._files.items()][part::parts])
-        manifest.check_contents(self.path, mine)
-        for name, entry in mine.items():
-            if "tensors" in entry:
-                self._open(name)
+    def verify(self, part: int = 0, parts: int = 1) -> Checkpoint:
+        """Read every byte, or one part of the files; raises CheckpointError if any has changed. Returns itself."""
+        for file, entry in [*self._files.items()][part::parts]:
+            with self._reading(file) as opened:
+                if hashlib.file_digest(opened, "sha256").hexdigest() != entry.get("sha256"):  # type: ignore[arg-type]
+                    raise CheckpointError(f"{self.path}: {file} is damaged: its SHA-256 differs from the manifest")
+                if "tensors" in entry:
+                    self._tensors(file, opened)
+        return self
 
-    def _get(self, part: FilePart, slices: Slices | None) -> np.ndarray:
-        file = self._open(part.file)
+    @contextmanager
+    def _reading(self, file: str) -> Iterator[BinaryIO]:
+        """A file, at its start. The first ones stay open, so a running job may prune the checkpoint meanwhile."""
         try:
-            found: np.ndarray = file.get_tensor(part.key) if slices is None else file.get_slice(part.key)[slices]
-        except (OSError, SafetensorError) as error:
-            raise CheckpointError(f"{self.path}: {part.file} cannot be read: {error}") from error
-        return found
+            if file not in self._opened and len(self._opened) < _MOST_OPEN_FILES:
+                self._opened[file] = self._closing.enter_context(self._storage.open(self._name, file))
+            kept = self._opened.get(file)
+            with nullcontext(kept) if kept else self._storage.open(self._name, file) as opened:
+                opened.seek(0)
+                yield opened
+        except OSError as error:
+            raise CheckpointError(f"{self.path}: {file} cannot be read: {error.strerror}") from error
 
-    def _open(self, name: str) -> Any:
-        """A file of arrays, after a comparison with the manifest."""
-        if name in self._opened:
-            return self._opened[name]
-        try:
-            file: Any = safe_open(self.path / name, framework="np")
-            slices = {key: file.get_slice(key) for key in file.keys()}  # noqa: SIM118 # it is no mapping
-        except (OSError, SafetensorError) as error:
-            raise CheckpointError(f"{self.path}: {name} cannot be read: {error}") from error
-        found = {key: (its.get_dtype(), its.get_shape()) for key, its in slices.items()}
-        expected = {key: (code_of(its["dtype"]), its["shape"]) for key, its in self._files[name]["tensors"].items()}
-        if found != expected:
-            raise CheckpointError(f"{self.path}: {name} contains tensors {found}, but the manifest lists {expected}")
-        self._opened[name] = file
-        return file
+    def _tensors(self, file: str, opened: BinaryIO) -> dict[str, int]:
+        """The position of each tensor in a file, after a comparison with the manifest."""
+        if file not in self._positions:
+            opened.seek(0)
+            try:
+                self._positions[file] = find_tensors(opened, self._files[file]["tensors"])
+            except ValueError as error:
+                raise CheckpointError(f"{self.path}: {file} {error}") from None
+        return self._positions[file]
 
 
-def read(path: Path, comm: Communicator) -> Checkpoint:
-    """The checkpoint at `path`, after the ranks have verified every byte, each a part of the files. All ranks.
+def verified(storage: Storage, name: str, comm: Communicator) -> Checkpoint:
+    """A checkpoint, after the ranks have verified every byte, each a part of the files. All ranks.
 
     Raises CheckpointError, the same on every rank, with the name of the damaged file and the reason.
     """
-    problem: CheckpointError | None = None
-    try:
-        checkpoint = Checkpoint(path)
-        checkpoint.verify(comm.rank, comm.size)
-    except CheckpointError as error:
-        problem = error
-    for found in comm.gather_objects(problem):
-        if found is not None:
-            raise found
-    return checkpoint
+    ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
+    return ranks.each(lambda: Checkpoint(storage, name).verify(comm.rank, comm.size))
 
 
-def _arrays(path: Path, files: Mapping[str, Mapping[str, Any]]) -> dict[str, StoredArray]:
+def read(path: Path, comm: Communicator) -> Checkpoint:
+    """The `verified` checkpoint in the directory `path`. All ranks."""
+    return verified(Folder(path.parent), path.name, comm)
+
+
+def newest(storage: Storage, comm: Communicator) -> tuple[Checkpoint | None, list[str]]:
+    """The `verified` checkpoint that was written last, or None, and a message for each damaged one that is newer.
+
+    All ranks; they try those that rank 0 lists.
+    """
+    skipped: list[str] = []
+    for name in comm.gather_objects(manifest.newest_first(storage) if comm.rank == 0 else [])[0]:
+        try:
+            return verified(storage, name, comm), skipped
+        except CheckpointError as error:
+            skipped.append(f"checkpoint of step {manifest.step_of(name)} skipped: {error}")
+    return None, skipped
+
+
+def _arrays(path: Location, files: Mapping[str, Mapping[str, Any]]) -> dict[str, StoredArray]:
     """All arrays by name. Raises CheckpointError if a part of one is missing, or the manifest is inconsistent."""
     arrays: dict[str, StoredArray] = {}
     try:
@@ -159,17 +184,18 @@ def _arrays(path: Path, files: Mapping[str, Mapping[str, Any]]) -> dict[str, Sto
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise CheckpointError(f"{path}: {manifest.NAME} is damaged: it has no valid list of tensors") from error
     for name, stored in arrays.items():
-        found = sum(prod(cut.stop - cut.start for cut in part.slices) for part in stored.parts)
+        found = sum(prod(part.shape) for part in stored.parts)
         if found < prod(stored.shape):
             raise CheckpointError(f"{path}: {name} has only {found:,} of {prod(stored.shape):,} elements")
     return arrays
 
 
-def _read_state(path: Path) -> dict[str, Any]:
+def _read_state(storage: Storage, name: str) -> dict[str, Any]:
+    path = storage.location(name)
     try:
-        state = manifest.load_json(path / STATE)
+        state = manifest.load_json(storage, name, manifest.STATE)
     except (OSError, ValueError) as error:
-        raise CheckpointError(f"{path}: {STATE} cannot be read: {error}") from error
+        raise CheckpointError(f"{path}: {manifest.STATE} cannot be read: {error}") from error
     if not isinstance(state, dict):
-        raise CheckpointError(f"{path}: {STATE} is damaged: it does not contain names with values")
+        raise CheckpointError(f"{path}: {manifest.STATE} is damaged: it does not contain names with values")
     return state

@@ -1,19 +1,28 @@
-"""Writes files of arrays in the safetensors format piece by piece, because its library needs all arrays in memory."""
+"""Files of arrays in the safetensors format, written and read piece by piece.
+
+Its library needs all arrays in memory to write a file, and a path on a disk to read a part of one.
+"""
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from collections.abc import Callable, Iterator, Mapping
+from io import BufferedIOBase
 from math import prod
-from typing import Any, BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol, cast
 
 import numpy as np
 
 from hpctrain.errors import CheckpointError
+from hpctrain.layout.shards import Slices, whole
 
 PIECE_BYTES = 2**20
 """Size of the pieces in which an array is read, checked, hashed and written: small enough for the caches."""
 
+_METADATA = "__metadata__"
+_MOST_HEADER_BYTES = 100_000_000  # as in the safetensors library
 _CODES = ("BOOL", "U8", "I8", "U16", "I16", "F16", "U32", "I32", "F32", "U64", "I64", "F64", "C64")
 
 
@@ -32,33 +41,81 @@ class Values(Protocol):
         """A slice of the first dim; `...` for a single number."""
 
 
-def write_tensors(
-    file: BinaryIO,
-    tensors: Mapping[str, Values],
-    on_piece: Callable[[str, np.ndarray], None] = lambda name, piece: None,
+def encode_tensors(
+    tensors: Mapping[str, Values], on_piece: Callable[[str, np.ndarray], None] = lambda name, piece: None
 ) -> Iterator[memoryview]:
-    """Write a file with these arrays, by their names; yields everything that was written, in order.
+    """The bytes of a file with these arrays, by their names, in pieces.
 
-    `on_piece` is called with each part of an array before it is written. Raises CheckpointError, before anything is
-    written, for a dtype that the format does not support.
+    `on_piece` is called with each part of an array before it is yielded. Raises CheckpointError, before the first
+    piece, for a dtype or a name that the format does not support.
     """
+    if _METADATA in tensors:
+        raise CheckpointError(f'a tensor cannot be called "{_METADATA}": safetensors reserves this name')
     # Same order as in the safetensors library: with the widest dtypes first, all arrays are aligned.
     names = sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name))
-    header: dict[str, object] = {"__metadata__": {"format": "pt"}}
+    header: dict[str, object] = {_METADATA: {"format": "pt"}}
     offset = 0
     for name in names:
-        its = tensors[name]
-        end = offset + num_bytes(its)
-        header[name] = {"dtype": code_of(its.dtype), "shape": its.shape, "data_offsets": [offset, end]}
+        array = tensors[name]
+        end = offset + num_bytes(array)
+        header[name] = {"dtype": code_of(array.dtype), "shape": array.shape, "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    yield _written(file, memoryview(len(text).to_bytes(8, "little") + text))
+    yield memoryview(len(text).to_bytes(8, "little") + text)
     for name in names:
         for piece in _pieces(tensors[name]):
             on_piece(name, piece)
             plain = np.ascontiguousarray(piece, piece.dtype.newbyteorder("<"))
-            yield _written(file, plain.reshape(-1).view(np.uint8).data)
+            yield plain.reshape(-1).view(np.uint8).data
+
+
+def find_tensors(file: BinaryIO, expected: Mapping[str, Mapping[str, Any]]) -> dict[str, int]:
+    """The position of each tensor in a file. `expected`: the name of its NumPy "dtype", and its "shape".
+
+    Raises OSError, and ValueError with the end of a sentence about the file if it does not have just these tensors.
+    """
+    length = int.from_bytes(file.read(8), "little")
+    try:
+        header = json.loads(file.read(length if length <= _MOST_HEADER_BYTES else 0))
+        header.pop(_METADATA, None)
+        found = {key: (tensor["dtype"], tensor["shape"]) for key, tensor in header.items()}
+        spans = {key: range(*tensor["data_offsets"]) for key, tensor in header.items()}
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
+        raise ValueError("is damaged: it has no valid header") from None
+    listed = {key: (code_of(tensor["dtype"]), tensor["shape"]) for key, tensor in expected.items()}
+    if found != listed:
+        raise ValueError(f"contains tensors {found}, but the manifest lists {listed}")
+    end = file.seek(0, os.SEEK_END) - 8 - length
+    for key, span in spans.items():
+        size = prod(expected[key]["shape"]) * np.dtype(expected[key]["dtype"]).itemsize
+        if not 0 <= span.start <= span.start + size == span.stop <= end:
+            raise ValueError(f"is damaged: its header has no valid position for {key}")
+    return {key: 8 + length + span.start for key, span in spans.items()}
+
+
+def read_box(file: BinaryIO, position: int, shape: tuple[int, ...], box: Slices, into: np.ndarray) -> None:
+    """Fill `into` with a box of the tensor of this shape at `position`. Raises OSError.
+
+    Only the rows of the box are read, and at most one piece is in memory besides `into`.
+    """
+    if not into.size:
+        return
+    row_bytes = prod(shape[1:]) * into.itemsize
+    position += box[0].start * row_bytes if box else 0
+    if into.shape[1:] == shape[1:] and into.flags.c_contiguous:
+        file.seek(position)
+        if cast(BufferedIOBase, file).readinto(into.reshape(-1).view(np.uint8).data) != into.nbytes:
+            raise OSError(errno.EIO, "it has become shorter")
+    elif row_bytes > PIECE_BYTES:
+        for row in range(len(into)):
+            read_box(file, position + row * row_bytes, shape[1:], box[1:], into[row, ...])
+    else:
+        for start in range(0, len(into), PIECE_BYTES // row_bytes):
+            rows = into[start : start + PIECE_BYTES // row_bytes]
+            piece = np.empty((len(rows), *shape[1:]), into.dtype)
+            read_box(file, position + start * row_bytes, piece.shape, whole(piece.shape), piece)
+            rows[...] = piece[:, *box[1:]]
 
 
 def num_bytes(array: Values) -> int:
@@ -73,11 +130,6 @@ def code_of(dtype: Any) -> str:
     if code not in _CODES:
         raise CheckpointError(f"a checkpoint cannot contain an array of {its}")
     return code
-
-
-def _written(file: BinaryIO, content: memoryview) -> memoryview:
-    file.write(content)
-    return content
 
 
 def _pieces(array: Values) -> Iterator[np.ndarray]:

@@ -30,6 +30,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
 from hpctrain.whole_file import why_not_written
@@ -161,9 +163,14 @@ class RunDir:
         return self.path / "checkpoints"
 
     @property
+    def storage(self) -> Storage:
+        """Writes, lists and reads the checkpoints."""
+        return Folder(self.checkpoints)
+
+    @property
     def has_checkpoint(self) -> bool:
         """Whether there is a checkpoint, complete or not; also one that was being replaced when its job was killed."""
-        return any(any(self.checkpoints.glob(name)) for name in ("step-*", ".step-*.replaced"))
+        return bool(self.storage.names())
 
     def rank_log(self, rank: int) -> Path:
         """The log of one rank, with the traceback of its failure."""

@@ -179,7 +179,7 @@ def build_trainer(
         train_loader=train_loader,
         test_loader=test_loader,
         batch_size=batch_size,
-        saver=CheckpointSaver(job.checkpoint, run_dir.checkpoints, distribution, state),
+        saver=CheckpointSaver(job.checkpoint, run_dir.storage, distribution, state),
         stop_signal=lambda: stop.signal.name if stop.signal else None,
         timer=timer,
         expected=expected,

@@ -1,15 +1,18 @@
-"""The checkpoints of a run: when one is due, and how ranks write it together."""
+"""The checkpoints of a run: when one is due, and what it contains."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from functools import partial
 from typing import Any
 
-from hpctrain.checkpoint.store import prune
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint.publish import begin, publish
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
+from hpctrain.checkpoint.storage import Location, Storage
+from hpctrain.checkpoint.write import write
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.job.settings import Checkpoint
 from hpctrain.parallel.distribution import Distribution
@@ -23,14 +26,14 @@ class CheckpointSaver:
 
     Attributes:
         settings: how often to save, and how many to keep.
-        folder: where they are written.
+        storage: where they are written.
         distribution: how ranks divide the work.
         state: the other entries of a checkpoint besides its step, which identify the run.
         saved_step: the step of the newest one; -1 before the first.
     """
 
     settings: Checkpoint
-    folder: Path
+    storage: Storage
     distribution: Distribution
     state: Mapping[str, Any]
     saved_step: int = field(default=-1, init=False)
@@ -49,34 +52,36 @@ class CheckpointSaver:
         is_first = self.distribution.plan.world.rank == 0
         return bool(minutes) and is_first and time.monotonic() - self._saved_at >= 60 * minutes
 
-    def save(self, step: int, on_saved: Callable[[Path], None], epoch: Mapping[str, float] | None = None) -> None:
-        """Write a checkpoint: the common state together, and the state of single ranks. All ranks.
+    def save(self, step: int, epoch: Mapping[str, float] | None = None) -> Location:
+        """Save a checkpoint in three steps: snapshot, write, publish. Returns where it is. All ranks.
 
-        `epoch` has sums over the samples of this epoch so far: see `Trainer`. `on_saved` is called, on rank 0, with the
-        path of the checkpoint. Raises, on every rank, CheckpointError if it cannot be written, and NonFiniteLossError
-        if weights are not finite, because such a checkpoint would replace a useful one.
+        `epoch` has sums over the samples of this epoch so far: see `Trainer`. Raises, on every rank, CheckpointError if
+        it cannot be written, and NonFiniteLossError if weights are not finite.
         """
         self._saved_at, comm = time.monotonic(), self.distribution.plan.world.comm
-        weights = {f"model/{name}" for name in self.distribution.trained}
-        own = f"{own_kind(comm.rank)}/"
-        writer = Writer(
-            comm,
-            self.folder,
-            step,
-            {"step": step, "epoch": epoch or {}, **self.state},
-            lambda name: name.removeprefix(own) in weights,
-        )
-        writer.write(shards(comm, own_segments(self.distribution)))
-        with self.distribution.full_state() as segments:
-            writer.write(shards(comm, segments))
-        if lost := writer.undefined():
-            writer.discard()
-            raise _not_finite(step, [*dict.fromkeys(name.partition("model/")[2] for name in lost)])
-        path = writer.finish()
+        draft = begin(comm, self.storage, step, {"step": step, "epoch": epoch or {}, **self.state})
+        with closing(self.snapshots()) as snapshots:
+            written = list(map(partial(write, draft), snapshots))  # a loop's variable would keep the previous one alive
+        try:
+            location = publish(comm, draft, written, self.settings.keep)
+        except NonFiniteLossError as error:
+            error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
+            raise
         self.saved_step = step
-        if comm.rank == 0:
-            prune(self.folder, self.settings.keep)
-            on_saved(path)
+        return location
+
+    def snapshots(self) -> Generator[CheckpointSnapshot, None, None]:
+        """The state of this rank alone, and then its part of the common state. All ranks, to the end.
+
+        Nothing is copied, so write each snapshot, or keep it `detached`, before you take the next one: if each rank has
+        its own weights, their mean takes their place for the second.
+        """
+        distribution, comm = self.distribution, self.distribution.plan.world.comm
+        weights = [f"model/{name}" for name in distribution.trained]
+        own_weights = [f"{own_kind(comm.rank)}/{name}" for name in weights]
+        yield take_snapshot(comm, shards(comm, own_segments(distribution)), own_weights)
+        with distribution.full_state() as segments:
+            yield take_snapshot(comm, shards(comm, segments), weights)
 
 
 def own_segments(distribution: Distribution) -> Iterator[Segment]:
@@ -95,14 +100,3 @@ def own_segments(distribution: Distribution) -> Iterator[Segment]:
 def own_kind(rank: int) -> str:
     """The kind of arrays that belong to a single rank."""
     return f"rank-{rank:04d}"
-
-
-def _not_finite(step: int, lost: list[str]) -> NonFiniteLossError:
-    """The error for weights with these names. All ranks have the same names."""
-    others = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
-    error = NonFiniteLossError(
-        f"after step {step} the weights {lost[0]}{others} are not finite, so no checkpoint is written. "
-        f"{ADVICE}, and continue from an earlier checkpoint"
-    )
-    error.is_everywhere = True
-    return error

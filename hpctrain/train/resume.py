@@ -9,8 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.checkpoint.reader import Checkpoint, read
-from hpctrain.checkpoint.store import newest
+from hpctrain.checkpoint.reader import Checkpoint, newest, read
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.fingerprint import differences
 from hpctrain.data.first_release import as_first_release, check_class_order
@@ -56,7 +55,7 @@ def find_checkpoint(resume: str, run_dir: RunDir, comm: Communicator) -> tuple[C
         return None, ()
     if resume != "auto":
         return read(Path(resume), comm), ()
-    checkpoint, problems = newest(run_dir.checkpoints, comm)
+    checkpoint, problems = newest(run_dir.storage, comm)
     if checkpoint is None and problems:
         raise CheckpointError("no readable checkpoint: " + "; ".join(problems))
     if checkpoint is None:

@@ -13,8 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.store import newest
+from hpctrain.checkpoint.reader import Checkpoint, newest
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.first_release import as_first_release, check_class_order
@@ -167,7 +166,7 @@ def load_model(run: str | Path = "") -> TrainedModel:
     Raises InputError if there is no such run.
     """
     run_dir = find_run(str(run), is_trained=True)
-    checkpoint, problems = newest(run_dir.checkpoints, Solo())
+    checkpoint, problems = newest(run_dir.storage, Solo())
     if checkpoint is None:
         raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
     record = read_record(run_dir.job)

@@ -361,9 +361,8 @@ class Trainer:
 
     def _save(self) -> None:
         epoch = {**self._epoch_sums.metrics, "samples": self._epoch_sums.samples}
-        self.saver.save(
-            self.step, lambda path: self._notify(lambda callback: callback.on_checkpoint(self.step, path)), epoch
-        )
+        location = self.saver.save(self.step, epoch)
+        self._notify(lambda callback: callback.on_checkpoint(self.step, location))
         self.timer.end_step()  # time of the checkpoint does not belong to the next step
 
     def _notify(self, event: Callable[[Callback], None]) -> None:

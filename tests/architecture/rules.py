@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "models": {"layout", "arrays", "nn", "tracing", "parallel"},
     "checkpoint": {"layout", "comm"},
     "resilience": {"layout", "comm"},
-    "run_dir": {"job"},
+    "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
     "doctor": {"comm", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},

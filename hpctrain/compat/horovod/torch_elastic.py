@@ -13,7 +13,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import partial, wraps
 from pathlib import Path
@@ -22,8 +22,9 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-from hpctrain.checkpoint import store
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
+from hpctrain.checkpoint.reader import newest
 from hpctrain.compat.horovod.process_sets import world_group
 from hpctrain.compat.horovod.torch_packed import pack, unpack
 from hpctrain.compat.horovod.torch_sampler import ElasticSampler as ElasticSampler
@@ -190,10 +191,11 @@ class _Commits:
         command = hashlib.sha256(json.dumps(sys.argv).encode()).hexdigest()[:8]
         name = f"{Path(sys.argv[0]).stem or 'python'}-{command}"
         self.directory: Path = self._comm.gather_objects(Path(directory or Path("commits") / name))[0]
+        self._storage = Folder(self.directory)
 
     def read(self) -> dict[str, Any] | None:
         """The last commit, if there is one."""
-        checkpoint, damaged = store.newest(self.directory, self._comm)
+        checkpoint, damaged = newest(self._storage, self._comm)
         if self._comm.rank == 0:
             for message in damaged:
                 say(f"hvd.elastic: {message}", file=sys.stderr)
@@ -222,18 +224,17 @@ class _Commits:
         arrays: dict[str, np.ndarray] = {}
         packed = pack(saved, "commit", arrays)
         self._number += 1
-        writer = Writer(self._comm, self.directory, self._number, {"commit": packed})
-        held = [(Shard(name, its.shape, whole(its.shape), (0,)), its) for name, its in arrays.items()]
-        writer.write(held if self._comm.rank == 0 else [])
-        writer.finish()
-        if self._comm.rank == 0:
-            store.prune(self.directory, keep=1)
+        held = [(Shard(name, array.shape, whole(array.shape), (0,)), array) for name, array in arrays.items()]
+        save(self._comm, self._storage, self._number, {"commit": packed}, [] if self._comm.rank else held, keep=1)
 
     def remove(self) -> None:
         """Remove the commits, because the job is complete."""
         self._comm.barrier()
         if self._comm.rank == 0:
-            shutil.rmtree(self.directory, ignore_errors=True)
+            with suppress(OSError):
+                for name in self._storage.names():
+                    self._storage.remove(name)
+            shutil.rmtree(self.directory, ignore_errors=True)  # with its lock
         self._comm.barrier()
 
 

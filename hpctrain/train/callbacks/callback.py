@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hpctrain.checkpoint.storage import Location
+
 
 @dataclass(frozen=True)
 class RunInfo:
@@ -83,7 +85,7 @@ class Callback:
     def on_evaluate(self, record: EvaluationRecord) -> None:
         """Called after every evaluation."""
 
-    def on_checkpoint(self, step: int, path: Path) -> None:
+    def on_checkpoint(self, step: int, path: Location) -> None:
         """Called after a checkpoint is complete on disk."""
 
     def on_note(self, message: str) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any, TextIO
 
 from hpctrain import formatting
+from hpctrain.checkpoint.storage import Location
 from hpctrain.printable import heading_and_rows, one_line, say, shell_line
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, RunInfo, StepRecord
@@ -52,7 +52,7 @@ class Console(Callback):
         rows = metric_rows({name: value for name, value in metrics.items() if name.startswith("test_")}, 1)
         self.say("  ".join([self.position(record), *map(" ".join, rows)]), "bold")
 
-    def on_checkpoint(self, step: int, path: Path) -> None:
+    def on_checkpoint(self, step: int, path: Location) -> None:
         """Show where the checkpoint is."""
         self.say(f"step {step}: checkpoint {path}", "dim")
 

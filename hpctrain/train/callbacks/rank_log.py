@@ -8,6 +8,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.checkpoint.storage import Location
 from hpctrain.errors import HpctrainError
 from hpctrain.printable import heading_and_rows, one_line
 from hpctrain.run_dir.run_log import NOTE
@@ -54,7 +55,7 @@ class RankLog(Callback):
             self._alive = time.monotonic()
             self._log.info("step %d", record.step)
 
-    def on_checkpoint(self, step: int, path: Path) -> None:
+    def on_checkpoint(self, step: int, path: Location) -> None:
         """Write the path."""
         self._log.info("step %d: checkpoint %s", step, path)
 

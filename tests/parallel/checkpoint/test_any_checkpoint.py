@@ -18,9 +18,10 @@ from support.several_nodes import NodesOfOne, SeveralNodes
 from support.small_job import SAMPLES, learnable_batch, loss_of, make_model
 
 from hpctrain import Group
-from hpctrain.checkpoint import writer
+from hpctrain.checkpoint import snapshot
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
-from hpctrain.checkpoint.writer import Writer
 from hpctrain.comm.solo import Solo
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.launch.stage.staged import StagedCopies
@@ -112,10 +113,8 @@ def some_steps(group: Group, job: TorchJob | NnJob, way: str, bucket_bytes: int,
             )
     for number in range(first, first + STEPS):
         job.step(number, block(SAMPLES, group.size, group.rank), group.size)
-    saved = Writer(group.comm, folder, first + STEPS, {})
     with distribution.full_state() as segments:
-        saved.write(shards(group.comm, segments))
-    saved.finish()
+        save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
 
 
 ways = st.tuples(st.sampled_from(list(WAYS)), st.integers(1, 4), st.integers(1, 3), st.sampled_from([1, 300, 10**6]))
@@ -137,7 +136,7 @@ def test_any_way_goes_on_from_any_other(
         if group.rank < size:
             placed = Group(SeveralNodes(comm, min(nodes, comm.size)))
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(writer, "SHARE_BYTES", 500)  # several ranks write what they all hold
+                patch.setattr(snapshot, "SHARE_BYTES", 500)  # several ranks write what they all hold
                 patch.setattr(os, "fsync", lambda file: None)  # no power fails here
                 some_steps(placed, JOBS[engine](), way, bucket_bytes, first, folder)
             placed.close()

@@ -17,8 +17,9 @@ from support.small_job import make_model
 from hpctrain import Group, distribute
 from hpctrain.arrays.library import on_host
 from hpctrain.arrays.parts import read_part
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
-from hpctrain.checkpoint.writer import Writer
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.errors import SettingsError
@@ -223,10 +224,9 @@ def test_a_checkpoint_goes_on_with_any_parts(
     for first, way in ((0, ways[0]), (2, ways[1])):
         settings = load_parallel({"data": 0 if "tensor" not in way else 1, **way})
         _, distribution, _ = train(group, library, "multi_query", settings, first, 2, folder)
-        writer = Writer(group.comm, folder, first + 2, {})
         with distribution.full_state() as segments:
-            writer.write(shards(group.comm, segments))
-        checkpoint = read(writer.finish(), group.comm)
+            path = save(group.comm, Folder(folder), first + 2, {}, shards(group.comm, segments))
+        checkpoint = read(path, group.comm)
         with distribution.consensus():
             arrays = [(name, checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")]
             expected = sha256(Solo(), [Segment(name, its.shape, 0, its) for name, its in arrays])

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from support.saved_state import SavedState
 
-from hpctrain.checkpoint.reader import read
-from hpctrain.checkpoint.store import newest
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.reader import newest, read
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError, NonFiniteLossError, SettingsError
@@ -138,7 +138,7 @@ def test_all_ranks_choose_the_same_strategy(
         assert trainer.final["test_loss"] == pytest.approx(serial.final["test_loss"], rel=1e-10)
     monkeypatch.setattr(choose_strategy, "choose", found)  # now another one may be faster
     path = world.group.comm.gather_objects(tmp_path)[0]
-    checkpoint, _ = newest(path / "checkpoints", world.group.comm)
+    checkpoint, _ = newest(Folder(path / "checkpoints"), world.group.comm)
     assert checkpoint is not None
 
     def go_on(*more: str) -> Trainer:
@@ -383,7 +383,7 @@ def test_ranks_that_do_not_step_together_end_together(
     if world.group.rank == 0:
         assert sum(record.samples for record in records.steps) == 2 * 719
     trainer, records = make(world, repository, folder, *small, "run.resume=auto")
-    checkpoint, _ = newest(folder / "checkpoints", world.group.comm)
+    checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
     resume(trainer.job, trainer, checkpoint)
     assert trainer.run() == "completed"
@@ -406,7 +406,7 @@ def test_a_run_can_be_continued_however_soon_it_fails(world: World, repository: 
         trainer.callbacks = [Failing()]
         with pytest.raises(ZeroDivisionError):
             trainer.run()
-        checkpoint, _ = newest(folder / name / "checkpoints", world.group.comm)
+        checkpoint, _ = newest(Folder(folder / name / "checkpoints"), world.group.comm)
         assert checkpoint
         assert checkpoint.step == 2
 
@@ -418,7 +418,7 @@ def test_weights_that_are_no_numbers_take_no_checkpoint_away(world: World, repos
     run(world, repository, folder, *settings)
     settings += ["training.max_steps=3", "run.resume=auto", "schedule.warmup_steps=0"]
     trainer, _ = make(world, repository, folder, *settings, "optimizer.lr=1e30", "optimizer.weight_decay=1e30")
-    checkpoint, _ = newest(folder / "checkpoints", world.group.comm)
+    checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
     resume(trainer.job, trainer, checkpoint)
     with pytest.raises(NonFiniteLossError, match=r"after step 2 .* not finite, .* no checkpoint is written"):

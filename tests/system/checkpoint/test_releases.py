@@ -15,6 +15,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import hpctrain
+from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
@@ -29,7 +30,7 @@ def copied(release: str, tmp_path: Path) -> Path:
 
 
 def assert_same_weights(run: Path, release: str, name: str) -> None:
-    checkpoint = Checkpoint(run / "checkpoints" / "step-00000008")
+    checkpoint = Checkpoint(Folder(run / "checkpoints"), "step-00000008")
     expected = load_file(RELEASES / release / "continued" / f"{name}.safetensors")
     assert sorted(checkpoint.names("model")) == sorted(expected)
     for weight, values in expected.items():

@@ -8,8 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.checkpoint import reader, store
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint import reader
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
 from hpctrain.comm.solo import Solo
 from hpctrain.layout.shards import Shard, whole
 
@@ -18,13 +19,12 @@ Kinds = Mapping[str, Mapping[str, np.ndarray]]
 
 def write(directory: Path, step: int, kinds: Kinds, state: Mapping[str, Any]) -> Path:
     """Returns where the checkpoint is."""
-    writer = Writer(Solo(), directory, step, state)
-    writer.write(
+    held = [
         (Shard(f"{kind}/{name}", array.shape, whole(array.shape), (0,)), array)
         for kind, arrays in kinds.items()
         for name, array in arrays.items()
-    )
-    return writer.finish()
+    ]
+    return Path(save(Solo(), Folder(directory), step, state, held))
 
 
 def read(path: Path) -> reader.Checkpoint:
@@ -33,5 +33,5 @@ def read(path: Path) -> reader.Checkpoint:
 
 
 def newest(directory: Path) -> tuple[reader.Checkpoint | None, list[str]]:
-    """See `store.newest`."""
-    return store.newest(directory, Solo())
+    """See `reader.newest`."""
+    return reader.newest(Folder(directory), Solo())

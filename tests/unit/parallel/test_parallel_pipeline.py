@@ -18,8 +18,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpctrain import Group
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
-from hpctrain.checkpoint.writer import Writer
 from hpctrain.collectives.node_reduction import SliceOwner
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.communicator import Communicator
@@ -164,10 +165,8 @@ def test_any_mesh_goes_on_from_any_other_as_one_rank(
         if first:
             distribution.load_full_state(read(folder / f"step-{first:08d}", group.comm))
         losses = train(engine, distribution, sizes[first : first + STEPS], first, 0, model)
-        saved = Writer(group.comm, folder, first + STEPS, {})
         with distribution.full_state() as segments:
-            saved.write(shards(group.comm, segments))
-        saved.finish()
+            save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
         found = weights(engine)
         distribution.plan.close()
         return losses, found
@@ -216,7 +215,7 @@ def test_what_each_rank_alone_keeps_comes_back_where_the_cut_is_the_same(tmp_pat
             "strategy": "all_reduce",
             "cut": distribution.plan.parts_checksum(distribution.trained),
         }
-        CheckpointSaver(Checkpoint(), tmp_path, distribution, state).save(1, lambda path: None)
+        CheckpointSaver(Checkpoint(), Folder(tmp_path), distribution, state).save(1)
 
     run(first.size, save)
     elsewhere = Mesh(2, first.settings, [4])

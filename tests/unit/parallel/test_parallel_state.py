@@ -5,19 +5,21 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from hpctrain.checkpoint import tensor_file, writer
-from hpctrain.checkpoint.reader import Checkpoint, read
-from hpctrain.checkpoint.store import newest
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint import snapshot, tensor_file
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import begin, publish, save
+from hpctrain.checkpoint.reader import Checkpoint, newest, read
+from hpctrain.checkpoint.write import write as write_snapshot
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CheckpointError, CommunicationError
@@ -28,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
 from threads_world import run
 
 Arrays = Mapping[str, np.ndarray]
+BOTH = {"model": True, "optimizer": True}
 
 SHAPES = {"model/a": (5, 7), "model/b": (3,), "model/c": (2, 3, 4), "optimizer/a/step": (), "optimizer/a/m": (5, 7)}
 ARRAYS = {
@@ -53,12 +56,10 @@ def test_a_checkpoint_is_read_in_any_other_parts(
     tmp_path: Path, size: int, cut: dict[str, bool], share_bytes: int, data: st.DataObject
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writer, "SHARE_BYTES", share_bytes)
+        patch.setattr(snapshot, "SHARE_BYTES", share_bytes)
 
         def write(comm: Communicator) -> Path:
-            its = Writer(comm, tmp_path, 1, {})
-            its.write(shards(comm, held(comm, cut)))
-            return its.finish()
+            return save(comm, Folder(tmp_path), 1, {}, shards(comm, held(comm, cut)))
 
         (path,) = set(run(size, write))
     checkpoint = run(3, lambda comm: read(path, comm))[2]
@@ -117,12 +118,13 @@ def test_a_rank_that_cannot_write_is_told_by_all(tmp_path: Path, broken: int) ->
     """And leaves nothing, nor harms what was there."""
 
     def write(comm: Communicator, step: int, breaks: bool) -> str:
-        its = Writer(comm, tmp_path, step, {})
+        storage = Folder(tmp_path)
+        draft = begin(comm, storage, step, {})
         if breaks and comm.rank == broken:
-            its._partial = tmp_path / "nowhere"
-        its.write(shards(comm, held(comm, {"model": True, "optimizer": True})))
+            draft = replace(draft, storage=Folder(tmp_path / "nowhere"))
+        written = write_snapshot(draft, snapshot.take_snapshot(comm, shards(comm, held(comm, BOTH))))
         try:
-            return str(its.finish())
+            return str(publish(comm, replace(draft, storage=storage), [written]))
         except CheckpointError as error:
             return str(error)
 
@@ -132,32 +134,30 @@ def test_a_rank_that_cannot_write_is_told_by_all(tmp_path: Path, broken: int) ->
     assert "No such file or directory" in told
     assert ("rank 2" in told) == (broken == 2)
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000001"]
-    np.testing.assert_array_equal(Checkpoint(tmp_path / "step-00000001").read("model/a"), ARRAYS["model/a"])
+    np.testing.assert_array_equal(Checkpoint(Folder(tmp_path), "step-00000001").read("model/a"), ARRAYS["model/a"])
 
 
 class Killed(BaseException):
     """What a killed rank does next: nothing."""
 
 
+class DyingFolder(Folder):
+    def create(self, draft: str, file: str) -> NoReturn:
+        (self.path / draft / file).write_bytes(b"...")
+        raise Killed
+
+
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_rank_that_is_killed_while_it_writes_leaves_the_earlier_checkpoint(tmp_path: Path, victim: int) -> None:
     def write(comm: Communicator, step: int, dies: bool) -> Path:
-        its = Writer(comm, tmp_path, step, {})
-
-        def die(*_: object) -> None:
-            (its._partial / f"half-{comm.rank}").write_bytes(b"...")
-            raise Killed
-
-        if dies and comm.rank == victim:
-            its._write_file = die  # type: ignore[method-assign]
-        its.write(shards(comm, held(comm, {"model": True, "optimizer": True})))
-        return its.finish()
+        storage = (DyingFolder if dies and comm.rank == victim else Folder)(tmp_path)
+        return save(comm, storage, step, {}, shards(comm, held(comm, BOTH)))
 
     (earlier, *_) = run(2, lambda comm: write(comm, 1, dies=False))
     with pytest.raises((Killed, RuntimeError)):
         run(2, lambda comm: write(comm, 2, dies=True))
     assert len(list(tmp_path.iterdir())) == 2
-    found, passed_over = run(1, lambda comm: newest(tmp_path, comm))[0]
+    found, passed_over = run(1, lambda comm: newest(Folder(tmp_path), comm))[0]
     assert found is not None
     assert (found.path, passed_over) == (earlier, [])
     run(2, lambda comm: write(comm, 3, dies=False))  # which settles what is left
@@ -166,9 +166,7 @@ def test_a_rank_that_is_killed_while_it_writes_leaves_the_earlier_checkpoint(tmp
 
 def test_damage_is_told_by_all_whoever_finds_it(tmp_path: Path) -> None:
     def write(comm: Communicator) -> Path:
-        its = Writer(comm, tmp_path, 1, {})
-        its.write(shards(comm, held(comm, {"model": True, "optimizer": True})))
-        return its.finish()
+        return save(comm, Folder(tmp_path), 1, {}, shards(comm, held(comm, BOTH)))
 
     path = run(3, write)[0]
     for file in sorted(path.glob("*.safetensors")):
@@ -226,8 +224,9 @@ def test_of_arrays_on_a_gpu_no_more_than_a_piece_is_copied(tmp_path: Path, monke
     monkeypatch.setattr(CupyArrays, "to_host", noting)
     monkeypatch.setattr(tensor_file, "PIECE_BYTES", 4 * 50)
     whole = np.arange(1000, dtype=np.float32).reshape(100, 10)
-    saved = Writer(Solo(), tmp_path, 1, {})
-    saved.write(shards(Solo(), [Segment("model/a", (100, 10), 0, cupy.asarray(whole))]))
-    np.testing.assert_array_equal(Checkpoint(saved.finish()).read("model/a"), whole)
+    path = save(
+        Solo(), Folder(tmp_path), 1, {}, shards(Solo(), [Segment("model/a", (100, 10), 0, cupy.asarray(whole))])
+    )
+    np.testing.assert_array_equal(read(path, Solo()).read("model/a"), whole)
     assert max(copied) == 50
     assert sum(copied) == 1000

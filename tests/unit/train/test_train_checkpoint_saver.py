@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
+from hpctrain.checkpoint.folder import Folder
 from hpctrain.job.settings import Checkpoint
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 
 
 def saver(rank: int = 0, **settings: Any) -> CheckpointSaver:
     distribution: Any = SimpleNamespace(plan=SimpleNamespace(world=SimpleNamespace(rank=rank)))
-    return CheckpointSaver(Checkpoint(**settings), Path("checkpoints"), distribution, {})
+    return CheckpointSaver(Checkpoint(**settings), Folder(Path("checkpoints")), distribution, {})
 
 
 @pytest.mark.parametrize(("every", "due"), [(0, []), (1, [1, 2, 3, 4, 5, 6, 7]), (3, [3, 6])])

@@ -9,8 +9,9 @@ import cupy
 import numpy as np
 
 from hpctrain.arrays.library import on_host
-from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
+from hpctrain.checkpoint.reader import read
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
@@ -66,9 +67,8 @@ def test_cupy_comes_to_the_weights_of_numpy_also_after_a_checkpoint(tmp_path: Pa
     whole, parts, resumed = make(np), make(cupy), make(cupy)
     train(whole, range(4))
     train(parts, range(2))
-    writer = Writer(Solo(), tmp_path, 2, {})
-    writer.write(shards(Solo(), state_of(parts).segments()))
-    state_of(resumed).load(Checkpoint(writer.finish()))
+    path = save(Solo(), Folder(tmp_path), 2, {}, shards(Solo(), state_of(parts).segments()))
+    state_of(resumed).load(read(path, Solo()))
     train(resumed, range(2, 4))
     for found, expected in zip(state_of(resumed).segments(), state_of(whole).segments(), strict=True):
         assert found.name == expected.name

@@ -7,8 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.checkpoint.writer import Writer
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import save
+from hpctrain.checkpoint.reader import read
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.job.load import load_parallel
@@ -44,20 +45,24 @@ def step(model: Sequential, optimizer: Adam) -> bytes:
 def test_a_run_goes_on_and_nothing_is_said_of_what_is_loaded(strategy: str, tmp_path: Path) -> None:
     distribution, model, optimizer = make(strategy)
     step(model, optimizer)
-    found: list[Path] = []
-    CheckpointSaver(Settings(), tmp_path, distribution, {"world_size": 1, "strategy": strategy}).save(1, found.append)
+    path = CheckpointSaver(Settings(), Folder(tmp_path), distribution, {"world_size": 1, "strategy": strategy}).save(1)
     expected = step(model, optimizer)
     distribution, model, optimizer = make(strategy)
-    assert load(Checkpoint(found[0]), distribution, strategy) == ()
+    assert load(read(path, Solo()), distribution, strategy) == ()
     assert step(model, optimizer) == expected
 
 
 def test_state_of_servers_by_rank_is_told_of(tmp_path: Path) -> None:
     """As it once was, of two servers: rank 0 tells of what any of them kept."""
     distribution, _, _ = make("parameter_server")
-    writer = Writer(Solo(), tmp_path, 1, {"world_size": 1, "strategy": "parameter_server"})
     kept = Segment("rank-0001/strategy/weight_sync/0.exp_avg", (6,), 0, np.ones(6))
     with distribution.full_state() as segments:
-        writer.write(shards(Solo(), [kept, *(its for its in segments if its.kind == "model")]))
-    (note,) = load(Checkpoint(writer.finish()), distribution, "parameter_server")
+        path = save(
+            Solo(),
+            Folder(tmp_path),
+            1,
+            {"world_size": 1, "strategy": "parameter_server"},
+            shards(Solo(), [kept, *(its for its in segments if its.kind == "model")]),
+        )
+    (note,) = load(read(path, Solo()), distribution, "parameter_server")
     assert "a new state of the optimizer" in note

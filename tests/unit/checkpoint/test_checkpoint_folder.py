@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import json
 import os
 import resource
@@ -19,8 +20,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from hpctrain.checkpoint import manifest, store
+from hpctrain.checkpoint import folder, manifest
 from hpctrain.checkpoint.export import export
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.publish import prune
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError
 
@@ -58,7 +61,7 @@ def test_the_disk_writes_the_end_of_a_long_file_while_it_grows(tmp_path: Path, m
         raise OSError(errno.EINVAL, "Invalid argument")
 
     monkeypatch.setattr(os, "posix_fadvise", refuse)
-    monkeypatch.setattr(store, "_TAIL_BYTES", 6 << 20)
+    monkeypatch.setattr(folder, "_TAIL_BYTES", 6 << 20)
     values = np.arange(13 << 18, dtype=np.float32)  # 13 MiB
     path = write(tmp_path, 1, {"model": {"weight": values}}, STATE)
     assert ranges == [(0, 4), (2, 8), (6, 12)]
@@ -185,7 +188,7 @@ def test_no_flipped_bit_goes_through(tmp_path: Path, name: str) -> None:
 
 def rewritten(path: Path, change: Callable[[dict[str, Any]], Any]) -> None:
     """Give the checkpoint a manifest with another content and the checksum that fits it."""
-    content = manifest.load(path)
+    content = manifest.load(Folder(path.parent), path.name)
     change(content)
     content["checksum"] = manifest._checksum(content)
     (path / manifest.NAME).write_text(json.dumps(content))
@@ -239,7 +242,7 @@ def test_deep_json_is_told(tmp_path: Path, name: str) -> None:
     path = write(tmp_path, 2, shards(2.0), STATE)
     (path / name).write_text("[" * 100_000)
     if name == "state.json":
-        entry = {"bytes": 100_000, "sha256": manifest._digest(path / name)}
+        entry = {"bytes": 100_000, "sha256": hashlib.sha256((path / name).read_bytes()).hexdigest()}
         rewritten(path, lambda content: content["files"].update({name: entry}))
     found, (told,) = newest(tmp_path)
     assert value_of(found) == 1.0
@@ -280,7 +283,7 @@ def test_prune_keeps_the_newest_and_ignores_what_is_not_a_checkpoint(tmp_path: P
         write(tmp_path, step, shards(step), STATE)
     (tmp_path / "step-00000005" / "model.safetensors").unlink()
     (tmp_path / "notes").mkdir()
-    store.prune(tmp_path, 2)
+    prune(Folder(tmp_path), 2)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "notes",
         "step-00000003",
@@ -288,10 +291,18 @@ def test_prune_keeps_the_newest_and_ignores_what_is_not_a_checkpoint(tmp_path: P
         "step-00000005",
     ]
     assert value_of(newest(tmp_path)[0]) == 4
-    store.prune(tmp_path, 9)
+    prune(Folder(tmp_path), 9)
     assert len(list(tmp_path.iterdir())) == 4
     with pytest.raises(ValueError, match="keep is 0"):
-        store.prune(tmp_path, 0)
+        prune(Folder(tmp_path), 0)
+
+
+def test_a_verified_checkpoint_is_read_after_it_was_pruned(tmp_path: Path) -> None:
+    """As by an export from a job that is running."""
+    checkpoint = read(write(tmp_path, 1, shards(1.0), STATE))
+    write(tmp_path, 2, shards(2.0), STATE)
+    prune(Folder(tmp_path), 1)
+    assert value_of(checkpoint) == 1.0
 
 
 def test_the_same_step_is_replaced(tmp_path: Path) -> None:
@@ -471,7 +482,7 @@ def test_a_read_only_disk_is_told(tiny_disk: Path) -> None:
         write(tiny_disk / "deeper", 2, shards(2.0), STATE)
     write(tiny_disk.parent / "other", 2, shards(2.0), STATE)
     assert value_of(newest(tiny_disk)[0]) == 1.0
-    store.prune(tiny_disk, 1)  # nothing to remove, so nothing to complain about
+    prune(Folder(tiny_disk), 1)  # nothing to remove, so nothing to complain about
 
 
 def test_a_path_under_a_file_is_told(tmp_path: Path) -> None:

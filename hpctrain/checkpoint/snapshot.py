@@ -1,0 +1,119 @@
+"""The first step of a save: a snapshot, the arrays that this rank will write, and their files.
+
+If several ranks have the same array, they divide its rows, and it is written once. A rank with nothing to write has no
+file, so a small model is in one file, `model.safetensors`, and a large one in `model-00002-of-00004.safetensors`, ...
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from hpctrain.checkpoint.tensor_file import Values, num_bytes
+from hpctrain.comm.communicator import Communicator
+from hpctrain.layout.shards import Shard, share_out
+
+Held = tuple[Shard, Values]
+"""A part of an array with its values, which are bools, integers, floats or complex64."""
+
+SHARE_BYTES = 16 * 2**20
+"""Minimum size of the parts into which an array on several ranks is divided: an additional small file costs more than
+it saves.
+"""
+
+
+@dataclass(frozen=True)
+class CheckpointSnapshot:
+    """Arrays of one rank for a checkpoint. They are views of the training state, unless it is `detached`.
+
+    Attributes:
+        files: by the name of each file, its tensors by their names there.
+        weights: names of the arrays that must be finite, or the checkpoint is not published.
+    """
+
+    files: Mapping[str, Mapping[str, Held]]
+    weights: frozenset[str]
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the arrays."""
+        return sum(num_bytes(values) for tensors in self.files.values() for _, values in tensors.values())
+
+    def detached(self) -> CheckpointSnapshot:
+        """A copy in host memory, `num_bytes` large, which stays the same when training goes on."""
+        files = {
+            file: {key: (shard, _copy(values)) for key, (shard, values) in tensors.items()}
+            for file, tensors in self.files.items()
+        }
+        return replace(self, files=files)
+
+
+def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[str] = ()) -> CheckpointSnapshot:
+    """The arrays of this rank, except the parts that another owner writes. Copies nothing. All ranks.
+
+    The first part of a name is a kind of arrays, each with its own files: "model/0.weight" is stored as "0.weight" in
+    those of "model". A checkpoint may consist of several snapshots, but all arrays of a kind must be in one.
+    """
+    kinds: defaultdict[str, dict[str, Held]] = defaultdict(dict)
+    for shard, values in _own_share(held, comm.rank):
+        kind, _, name = shard.name.partition("/")
+        kinds[kind][name if shard.is_whole else f"{name}[{_box(shard)}]"] = shard, values
+    kinds_by_rank = comm.gather_objects([*kinds])
+    files = {}
+    for kind, tensors in kinds.items():
+        writers = [rank for rank, written in enumerate(kinds_by_rank) if kind in written]
+        number = f"-{writers.index(comm.rank) + 1:05d}-of-{len(writers):05d}" if len(writers) > 1 else ""
+        files[f"{kind}{number}.safetensors"] = tensors
+    return CheckpointSnapshot(files, frozenset(weights))
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """Implements `Values`: some rows of another `Values`."""
+
+    values: Values
+    rows: slice
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.rows.stop - self.rows.start, *self.values.shape[1:]
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        return self.values.dtype
+
+    def __getitem__(self, rows: Any) -> np.ndarray:
+        start, stop, _ = rows.indices(self.shape[0])
+        return self.values[self.rows.start + start : self.rows.start + stop]
+
+
+def _own_share(held: Iterable[Held], rank: int) -> Iterator[Held]:
+    """The parts of these arrays that `rank` writes, so that each row is written by exactly one of its owners."""
+    sets: defaultdict[tuple[str, tuple[int, ...]], list[Held]] = defaultdict(list)
+    for shard, values in held:
+        sets[shard.name.partition("/")[0], shard.owners].append((shard, values))
+    for (_, owners), alike in sets.items():
+        num_writers = min(len(owners), max(1, sum(num_bytes(values) for _, values in alike) // SHARE_BYTES))
+        if (index := owners.index(rank)) >= num_writers:
+            continue
+        sizes = [(values, num_bytes(values)) for _, values in alike]
+        rows = [(array.shape[0], size // array.shape[0]) if array.shape and size else (1, 1) for array, size in sizes]
+        for (shard, values), (number, _), cut in zip(alike, rows, share_out(rows, num_writers, index), strict=True):
+            if cut == slice(0, number):
+                yield shard, values
+            elif cut.start < cut.stop:
+                first, *others = shard.slices
+                own = slice(first.start + cut.start, first.start + cut.stop)
+                yield replace(shard, slices=(own, *others)), _Rows(values, cut)
+
+
+def _box(shard: Shard) -> str:
+    return ", ".join(f"{cut.start}:{cut.stop}" for cut in shard.slices)
+
+
+def _copy(values: Values) -> np.ndarray:
+    return np.array(values[:] if values.shape else values[...], order="C")

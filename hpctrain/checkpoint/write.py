@@ -1,0 +1,124 @@
+"""The second step of a save: a rank writes its snapshot into a draft.
+
+It needs neither other ranks nor the model, so any thread can do it. Memory is read once, piece by piece, and only one
+piece is copied at a time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
+from hpctrain.checkpoint.storage import NewFile, Storage
+from hpctrain.checkpoint.tensor_file import encode_tensors
+from hpctrain.errors import CheckpointError
+
+
+@dataclass(frozen=True)
+class WriteFailure:
+    """Why a rank could not write, and where: a file and a rank, as the end of a sentence."""
+
+    why: str
+    where: str
+
+
+@dataclass(frozen=True)
+class Draft:
+    """A checkpoint that is not yet published, as one rank sees it. `publish.begin` creates it.
+
+    Attributes:
+        storage: where it is.
+        name: in the storage.
+        step: number of completed training steps.
+        state: the content of its state.json.
+        rank: this rank, for messages.
+        failure: why it could not be created; then nothing is written.
+    """
+
+    storage: Storage
+    name: str
+    step: int
+    state: bytes
+    rank: int
+    failure: WriteFailure | None
+
+
+@dataclass
+class WrittenFiles:
+    """What a rank has made of a snapshot.
+
+    Attributes:
+        num_bytes: of the snapshot.
+        entries: its files, as in the manifest.
+        not_finite: names of the weights that contain NaN, or infinities of both signs.
+        failure: the first one.
+    """
+
+    num_bytes: int = 0
+    entries: dict[str, dict[str, Any]] = field(default_factory=dict)
+    not_finite: set[str] = field(default_factory=set)
+    failure: WriteFailure | None = None
+
+    @contextmanager
+    def noting_failure(self, rank: int) -> Iterator[None]:
+        """Keep an error of the storage as `failure`: a rank that raised it would leave the others waiting."""
+        who = f", says rank {rank}" if rank else ""
+        try:
+            yield
+        except CheckpointError as error:
+            self.failure = self.failure or WriteFailure(str(error), who)
+        except OSError as error:
+            why = error.strerror or str(error)
+            if isinstance(error, FileNotFoundError) and rank:
+                why += f": {socket.gethostname()} does not see the folder of rank 0, but all nodes must share it"
+            file = f" ({PurePath(error.filename).name})" if error.filename else ""
+            self.failure = self.failure or WriteFailure(why, file + who)
+
+
+def write(draft: Draft, snapshot: CheckpointSnapshot) -> WrittenFiles:
+    """Write, hash and sync the files of a snapshot. If that fails, `publish` raises the error, on all ranks."""
+    written, closings = WrittenFiles(snapshot.num_bytes, failure=draft.failure), []
+    with ThreadPoolExecutor(1, "checkpoint") as thread:  # a file is synced while the next one is written
+        for name, tensors in snapshot.files.items():
+            if written.failure:
+                break
+            with written.noting_failure(draft.rank):
+                file = draft.storage.create(draft.name, name)
+                try:
+                    written.entries[name], not_finite = _write_file(file, tensors, snapshot.weights)
+                    written.not_finite |= not_finite
+                finally:
+                    closings.append(thread.submit(file.close))
+    for closing in closings:
+        with written.noting_failure(draft.rank):
+            closing.result()
+    return written
+
+
+def _write_file(file: NewFile, tensors: Mapping[str, Held], weights: frozenset[str]) -> tuple[dict[str, Any], set[str]]:
+    """Returns its entry in the manifest, and the names of the weights that are not finite."""
+    digest, length = hashlib.sha256(), 0
+    sums = dict.fromkeys((key for key, (shard, _) in tensors.items() if shard.name in weights), 0.0)
+
+    def add_up(key: str, piece: np.ndarray) -> None:
+        if key in sums:  # the sum is NaN if an element is
+            sums[key] += piece.sum()
+
+    with np.errstate(over="ignore", invalid="ignore"):
+        for content in encode_tensors({key: values for key, (_, values) in tensors.items()}, add_up):
+            file.write(content)
+            digest.update(content)
+            length += len(content)
+    described = {key: manifest.tensor_entry(shard, values.dtype.name) for key, (shard, values) in tensors.items()}
+    entry = {"bytes": length, "sha256": digest.hexdigest(), "tensors": described}
+    return entry, {tensors[key][0].name for key, total in sums.items() if np.isnan(total)}
