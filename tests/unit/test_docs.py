@@ -1,4 +1,7 @@
-"""What the pages say is there is there: links, settings, job examples, modules, files, and README's diff."""
+"""What the pages say is there is there: links, settings, job examples, modules, files, and README's diff.
+
+The pages describe the present, so they have no dates.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,8 @@ PAGES = [
 ]
 FENCE = re.compile(r"^```(.*)\n((?:.*\n)*?)```$", re.MULTILINE)
 COMMANDS = {"sh", "console"}
+MONTH = "January|February|March|April|May|June|July|August|September|October|November|December"
+DATE = re.compile(rf"(?<!\d)20\d\d-[01]\d-[0-3]\d(?!\d)|\b\d\d? (?:{MONTH})\b|\b(?:{MONTH}) \d+\b")
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -138,6 +143,32 @@ def test_commands_need_no_checkout(page: Path) -> None:
         for text in fences(page, *COMMANDS):
             assert not re.findall(r"[ =](?:jobs/|examples[/.]|slurm/(?!test_cluster))\S+", text)
             assert set(re.findall(r" (\w+)\.(?:toml|py)\b", text)) & packaged <= written
+
+
+@pytest.mark.parametrize(
+    ("text", "is_dated"),
+    [
+        ("measured on 2026-12-24", True),
+        ("results/2026-12-24-tensor.md", True),
+        ("runs/digits/2026-12-24T15-23-14", True),
+        ("the version of 22 November", True),
+        ("results of December 2026", True),
+        ("Vogels et al. 2019; Intel MPI 2021.18.0; arXiv 2309.14509; ranks 0-3", False),
+    ],
+)
+def test_dates_are_recognised(text: str, is_dated: bool) -> None:
+    assert bool(DATE.search(text)) == is_dated
+
+
+@each_page
+def test_pages_have_no_dates(page: Path) -> None:
+    assert not DATE.findall(page.read_text()), f"{page}: describe the present, and leave the history to commits"
+
+
+@pytest.mark.parametrize("folder", ["docs", "benchmarks"])
+def test_file_names_have_no_dates(folder: str) -> None:
+    names = [str(path.relative_to(ROOT)) for path in (ROOT / folder).rglob("*")]
+    assert not [*filter(DATE.search, names)], "keep one current file, and leave the history to commits"
 
 
 def test_readme_is_short() -> None:
