@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -66,6 +66,15 @@ class Launched:
     def stderr(self) -> str:
         """What it has complained about so far."""
         return _read(self._stderr)
+
+    def wait_until(self, found: Callable[[], object], what: str, seconds: float) -> None:
+        """Wait for something that it brings about; fail at once if it ends without."""
+        deadline = time.monotonic() + seconds
+        while not found():
+            has_ended = self.process.poll() is not None
+            assert found() or not has_ended, f"it ended without {what}: {self.stderr()[-3000:]}"
+            assert time.monotonic() < deadline, f"no {what} in {seconds} s"
+            time.sleep(0.01)
 
     def finish(self, timeout: float) -> Finished:
         """Wait for the end; after `timeout` seconds, make it."""

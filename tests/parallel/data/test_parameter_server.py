@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from support.saved_state import SavedState
-from support.small_job import SAMPLES, learnable_batch, loss_of, make_model
+from support.small_job import SAMPLES, check_equal, learnable_batch, loss_of, make_model, train_serially
 
 import hpctrain
 from hpctrain import Group
@@ -40,23 +40,8 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def serial_weights(optimizer_name: str, steps: int, clip: float = 0.0) -> list[torch.Tensor]:
-    """The oracle: the whole batch in one process, no communication."""
-    model = make_model()
-    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
-    for step in range(steps):
-        optimizer.zero_grad()
-        loss_of(model, *learnable_batch(step)).backward()
-        if clip:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
-        optimizer.step()
-    return [parameter.detach().clone() for parameter in model.parameters()]
-
-
-def check_equal(group: Group, model: torch.nn.Module, expected: list[torch.Tensor], rtol: float = 1e-11) -> None:
-    for parameter, serial in zip(model.parameters(), expected, strict=True):
-        torch.testing.assert_close(parameter.detach(), serial, rtol=rtol, atol=1e-12)
-    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
-    assert len(set(group.comm.gather_objects(weights))) == 1
+    model, _ = train_serially(make_model(), OPTIMIZERS[optimizer_name], steps, clip, learnable_batch)
+    return [parameter.detach() for parameter in model.parameters()]
 
 
 def placements(size: int) -> list[dict[str, object]]:

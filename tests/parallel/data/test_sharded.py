@@ -11,7 +11,7 @@ import pytest
 import torch
 from support.saved_state import SavedState
 from support.several_nodes import SeveralNodes
-from support.small_job import SAMPLES, global_batch, loss_of
+from support.small_job import SAMPLES, global_batch, loss_of, train_serially
 
 import hpctrain
 from hpctrain import Group
@@ -66,16 +66,7 @@ def train(group: Group, model: torch.nn.Module, optimizer: torch.optim.Optimizer
 
 
 def serial(optimizer_name: str, steps: int, clip: float = 0.0) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
-    """The oracle: the whole batch in one process, no communication."""
-    model = make_model()
-    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
-    for step in range(steps):
-        optimizer.zero_grad()
-        loss_of(model, *global_batch(step)).backward()
-        if clip:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
-        optimizer.step()
-    return model, optimizer
+    return train_serially(make_model(), OPTIMIZERS[optimizer_name], steps, clip)
 
 
 def check_equal(distribution: Distribution, model: torch.nn.Module, expected: torch.nn.Module) -> None:

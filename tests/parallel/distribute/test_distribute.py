@@ -16,7 +16,7 @@ import pytest
 import safetensors.torch
 import torch
 from support.leaks import check_nothing_is_left
-from support.small_job import SAMPLES, global_batch, loss_of
+from support.small_job import SAMPLES, check_equal, global_batch, loss_of, train_serially
 
 import hpctrain
 from hpctrain import Group
@@ -44,23 +44,8 @@ def make_model(seed: int = 0) -> torch.nn.Module:
 
 
 def serial_weights(optimizer_name: str, steps: int, clip: float = 0.0) -> list[torch.Tensor]:
-    """The oracle: the whole batch in one process, no communication."""
-    model = make_model()
-    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
-    for step in range(steps):
-        optimizer.zero_grad()
-        loss_of(model, *global_batch(step)).backward()
-        if clip:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
-        optimizer.step()
-    return [parameter.detach().clone() for parameter in model.parameters()]
-
-
-def check_equal(group: Group, model: torch.nn.Module, expected: list[torch.Tensor]) -> None:
-    for parameter, serial in zip(model.parameters(), expected, strict=True):
-        torch.testing.assert_close(parameter.detach(), serial, rtol=1e-11, atol=1e-12)
-    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
-    assert len(set(group.comm.gather_objects(weights))) == 1
+    model, _ = train_serially(make_model(), OPTIMIZERS[optimizer_name], steps, clip)
+    return [parameter.detach() for parameter in model.parameters()]
 
 
 @pytest.mark.many_cases

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.launches import Finished, Ranks
-from support.run_files import summary
+from support.run_files import metric_lines, summary
 from support.waiting import has_saved, wait_for
 
 JOB = (
@@ -24,13 +24,13 @@ JOB = (
 
 
 def steps_and_losses(run_dir: Path) -> list[tuple[int, float]]:
-    lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    lines = metric_lines(run_dir)
     return [(line["step"], line["loss"]) for line in lines if "loss" in line]
 
 
 def curves(run_dir: Path) -> list[tuple]:
     """Steps and evaluations, in the order in which they were written."""
-    lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    lines = metric_lines(run_dir)
     return [(line["step"], line.get("loss"), line.get("test_loss")) for line in lines]
 
 

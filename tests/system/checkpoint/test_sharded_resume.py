@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.run_files import summary
 
 JOB = ("model.kind=mlp", "model.hidden=[16]", "training.evaluate_every=0", "training.clip_norm=0.5")
 
@@ -15,7 +15,7 @@ def train(train_all: Callable, run_dir: Path, steps: int, *settings: str, ranks:
     """Of the run up to that step, begun or continued, the summary."""
     run = (f"run.dir={run_dir}", f"training.max_steps={steps}", "run.resume=auto", *JOB, *settings)
     train_all([run], ranks=ranks)
-    return json.loads((run_dir / "summary.json").read_text())
+    return summary(run_dir)
 
 
 def test_a_checkpoint_does_not_tell_how_many_ranks_kept_what(train_all: Callable, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.run_files import metric_lines
 
 from hpctrain.train.outage import MOST_STARTS
 
@@ -99,7 +100,7 @@ def undisturbed(store: Store, train_all: Callable, *settings: str) -> Path:
 
 def results(run: Path) -> list[object]:
     summary = json.loads((run / "summary.json").read_text())
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    lines = metric_lines(run)
     losses = [(line["step"], line.get("loss"), line.get("test_loss")) for line in lines]
     return [*(summary.get(key) for key in ("status", "weights_sha256", "final", "error")), losses]
 

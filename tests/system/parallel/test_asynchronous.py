@@ -41,17 +41,7 @@ def logged_steps(run_dir: Path) -> int:
 
 
 def wait_for_step(running: Launched, run_dir: Path, step: int) -> None:
-    wait_until(running, lambda: logged_steps(run_dir) >= step, f"step {step}")
-
-
-def wait_until(running: Launched, found: Callable[[], bool], what: str) -> None:
-    """However long it takes on a busy machine; the run that should bring it must not have ended."""
-    deadline = time.monotonic() + HANG_SECONDS
-    while not found():
-        has_ended = running.process.poll() is not None
-        assert found() or not has_ended, f"the run ended without {what}: {running.stderr()[-3000:]}"
-        assert time.monotonic() < deadline, f"no {what} in {HANG_SECONDS} s"
-        time.sleep(0.01)
+    running.wait_until(lambda: logged_steps(run_dir) >= step, f"step {step}", HANG_SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -99,10 +89,10 @@ def test_others_wait_for_a_suspended_rank_where_staleness_is_bounded_and_go_on(s
     os.kill(worker, signal.SIGSTOP)
     try:
         before = logged_steps(tmp_path)
-        wait_until(
-            running,
+        running.wait_until(
             lambda: "  rank 1: no answer: it is stopped" in running.stderr(),
             "report of the rank that is waited for",
+            HANG_SECONDS,
         )
         ahead = logged_steps(tmp_path)
         time.sleep(1.0)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.run_files import metric_lines
 
 JOB = ("model.engine=numpy", "schedule.name=constant", "run.curves=false", "parallel.strategy=gossip")
 WEIGHTS = "0.5 0.5 0  # rank 0 does not talk to rank 2\n0.5 0.2 0.3\n0 0.3 0.7\n"
@@ -19,7 +20,7 @@ def test_what_a_run_writes_down(train_all: Callable, tmp_path: Path) -> None:
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     second = pytest.approx(0.2 + 0.19**0.5)  # of x^2 - 0.4 x - 0.15 = 0
     assert summary["mixing"] == {"topology": f"{tmp_path}/weights.txt", "second_eigenvalue": second}
-    records = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
+    records = metric_lines(tmp_path / "run")
     assert [record["consensus_distance"] > 0 for record in records if "test_loss" in record] == [True]
 
 

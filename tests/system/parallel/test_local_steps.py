@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 
-from support.run_files import summary
+from support.run_files import metric_lines, summary
 
 JOB = (
     "model.engine=numpy",
@@ -30,7 +29,7 @@ def test_a_run_goes_on_with_an_average_under_way(launch: Callable, train_all: Ca
     told, expected = (summary(tmp_path / name) for name in ("parts", "whole"))
     assert told["weights_sha256"] == expected["weights_sha256"]
     assert told["num_averages"] == expected["num_averages"] == 2
-    records = [json.loads(line) for line in (tmp_path / "whole" / "metrics.jsonl").read_text().splitlines()]
+    records = metric_lines(tmp_path / "whole")
     assert [record["consensus_distance"] > 0 for record in records if "test_loss" in record] == [True]
     other = launch("python", "-m", "hpctrain.train", *parts, "training.max_steps=14", "run.resume=auto", ranks=3)
     assert other.returncode == 0

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.run_files import metric_lines
 
 JOB = ("training.max_steps=26", "training.batch_size=61", "run.log_every=1", "model.dropout=0.2", "model.engine=numpy")
 REPRODUCIBLE = (
@@ -24,7 +25,7 @@ def train(train_all: Callable, run_dir: Path, *settings: str, ranks: int) -> tup
 
 def written(run_dir: Path) -> tuple[str, list[tuple]]:
     """The weights, as a hash, and all losses."""
-    lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    lines = metric_lines(run_dir)
     losses = [(line["step"], line.get("loss"), line.get("test_loss")) for line in lines]
     return json.loads((run_dir / "summary.json").read_text())["weights_sha256"], losses
 

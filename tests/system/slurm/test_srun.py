@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -157,11 +156,7 @@ def test_a_rank_that_is_killed_is_named_by_another(start_step: Callable, mpich_v
 
 
 def wait_for_steps(run_dir: Path, launched: Launched) -> None:
-    deadline = time.monotonic() + SECONDS
-    while not steps(run_dir):
-        assert launched.process.poll() is None, launched.stderr()
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    launched.wait_until(lambda: steps(run_dir), "a step", SECONDS)
 
 
 def steps(run_dir: Path) -> list[int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import getpass
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -41,14 +40,6 @@ def submit(
 def command(launch: Callable[..., Finished], cluster: dict[str, str], tmp_path: Path) -> Callable[..., Finished]:
     """Run one of Slurm's commands."""
     return lambda *words: launch(*words, env=cluster, cwd=tmp_path, timeout=SECONDS)
-
-
-def wait_until(condition: Callable[[], bool], launched: Launched) -> None:
-    deadline = time.monotonic() + SECONDS
-    while not condition():
-        assert launched.process.poll() is None, launched.stderr()
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def run_dirs(folder: Path) -> list[Path]:
@@ -98,11 +89,11 @@ def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
     submit: Callable, command: Callable, tmp_path: Path
 ) -> None:
     followed = submit("--follow", *TRAINING)
-    wait_until(lambda: any(tmp_path.glob("runs/*/*/metrics.jsonl")), followed)
+    followed.wait_until(lambda: any(tmp_path.glob("runs/*/*/metrics.jsonl")), "metrics", SECONDS)
     (run_dir,) = run_dirs(tmp_path)
     job_id = run_dir.name.removeprefix("slurm-")
     assert command("scancel", "--signal=USR1", "--batch", job_id).returncode == 0
-    wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), followed)
+    followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
     assert summary(run_dir)["status"] == "preempted"
     stopped = summary(run_dir)["steps"]
     # Slurm would let two minutes pass. In the second of the requeue itself it would take the new start for the old one.

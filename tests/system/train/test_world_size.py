@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.run_files import metric_lines
 
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 JOB = (
@@ -19,7 +19,7 @@ JOB = (
 
 
 def losses(run_dir: Path) -> np.ndarray:
-    lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    lines = metric_lines(run_dir)
     return np.array([line.get("loss", line.get("test_loss")) for line in lines])
 
 

@@ -7,13 +7,12 @@ import importlib.util
 import json
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.waiting import wait_for
 
 from hpctrain.job.settings import Job, Model
 from hpctrain.launch import environment
@@ -32,13 +31,6 @@ needs_mlflow = pytest.mark.skipif(
 
 def step(number: int) -> StepRecord:
     return StepRecord(number, 2, float(number), 0.25, 1e-3, 64, {"compute": 0.5}, 11)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
 
 
 def test_settings_without_secrets() -> None:
@@ -109,12 +101,12 @@ def test_a_server_that_is_away_is_told_once_and_gets_all_when_it_is_back(server:
     for number in range(1, 121):
         callback.on_step(step(number))
     assert server.asked.wait(30)
-    wait_until(lambda: callback._sender.problem)
+    wait_for(lambda: callback._sender.problem)
     callback.on_step(step(121))
     callback.on_step(step(122))
     assert told == ["MLflow cannot be reached, training continues: ConnectionError: https://server refuses"]
     server.is_away = False
-    wait_until(lambda: not callback._sender.problem)
+    wait_for(lambda: not callback._sender.problem)
     callback.on_end({"status": "preempted"})
     losses = [(value, number) for key, value, number in server.metrics if key == "train/loss"]
     assert losses == [(float(number), number) for number in range(1, 123)]
