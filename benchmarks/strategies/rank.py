@@ -31,6 +31,7 @@ from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.layout.blocks import block
+from hpctrain.nn import torch_loss
 from hpctrain.nn.blocks import build_stage
 from hpctrain.optim.build import build_torch_optimizer
 from hpctrain.optim.learning_rate import learning_rate
@@ -89,7 +90,9 @@ def train(group: Group, run: Run, job: Job, data: OpenedData, asked: argparse.Na
         contender.share(model, optimizer, job, asked.address) as sharing,
         closing(_batches(job, data, group)) as batches,
     ):
-        engine = TorchEngine(model, optimizer, loss="cross_entropy", seed=job.run.seed, chunks={0: sharing.model})
+        engine = TorchEngine(
+            model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], seed=job.run.seed, chunks={0: sharing.model}
+        )
         steps, extra, planned = 0, 0, asked.steps * job.training.batch_size
         longest = planned if run.contender == ALONE else LONGEST * planned
         while samples < planned or (samples < longest and min(curve["loss"]) > asked.target):

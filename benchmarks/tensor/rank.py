@@ -22,13 +22,17 @@ from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
+from hpctrain.job.sections.training import Training
 from hpctrain.job.settings import Model
 from hpctrain.models.build import torch_blocks
+from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import tensor_axis
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.engines.torch_engine import TorchEngine, cross_entropy
+from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+from hpctrain.train.engines.build_loss import build_loss
+from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
@@ -99,7 +103,8 @@ def ours(model: str) -> Step:
     blocks = blocks_of(model, tensor_axis(axes["tensor"]))
     stage = blocks.build()
     module = stage.model
-    engine = TorchEngine(module, sgd(module.parameters()), loss="cross_entropy", seed=0, classes=stage.classes)
+    loss = build_loss("cross_entropy", Training(), torch_loss.LOSSES, split_cross_entropy, stage.classes)
+    engine = TorchEngine(module, sgd(module.parameters()), loss=loss, seed=0)
     plan = Plan.build(group, module, engine.optimizer, settings, axes=axes, parts=blocks.parts)
     distribution = Distribution(plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
     inputs, targets = batch_of(model)
@@ -113,7 +118,7 @@ def _loop(model: str, module: torch.nn.Module) -> Step:
 
     def step() -> float:
         optimizer.zero_grad()
-        loss = cross_entropy(module(inputs), targets)[0] / len(inputs)
+        loss = torch_loss.cross_entropy(module(inputs), targets)[0] / len(inputs)
         loss.backward()
         optimizer.step()
         return loss.item()

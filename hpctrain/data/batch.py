@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.nest import IsArray, has_axes, map_arrays
 from hpctrain.data.order import Indices
 from hpctrain.layout.blocks import blocks
 
@@ -14,35 +18,44 @@ from hpctrain.layout.blocks import blocks
 class Batch:
     """This rank's part of one global batch (or of one of its micro-batches).
 
+    Inputs and targets are nests of arrays or tensors, each (n, ...). The built-in data sets have one array for each.
+
     Attributes:
-        inputs: (n, *sample_shape), of the training dtype; for token data int64.
-        targets: (n,) int64 class numbers, or (n, outputs) of the training dtype for a regression.
+        inputs: of the model. Built-in: (n, *sample_shape), of the training dtype; for token data int64.
+        targets: of the loss. Built-in: (n,) int64 class numbers, or (n, outputs) of the training dtype.
         ids: (n,) int64, the number of each sample in its data set: the same at every world size. n may be 0.
         global_size: samples in the whole global batch, over all ranks and micro-batches.
-        epoch: the pass over the data this batch belongs to, from 0.
+        epoch: the pass over the data this batch belongs to, from 0. Dropout is keyed by it and the ids.
         index: the position of the global batch in its epoch, from 0.
+        is_array: which values in the nests have samples; each micro-batch gets the others unchanged.
     """
 
-    inputs: np.ndarray
-    targets: np.ndarray
+    inputs: Any
+    targets: Any
     ids: Indices
     global_size: int
     epoch: int
     index: int
+    is_array: IsArray = field(default=has_axes, kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.ids)
 
-    def stand_in(self, length: int = 2) -> Batch:
+    def placeholder(self, length: int = 2) -> Batch:
         """Zeros in place of samples, with the same shapes: for a pass that is made only because other ranks need it."""
-        inputs, targets, ids = (
-            np.zeros((length, *array.shape[1:]), array.dtype) for array in (self.inputs, self.targets, self.ids)
-        )
-        return Batch(inputs, targets, ids, self.global_size, self.epoch, self.index)
+
+        def zeros(array: Any) -> Any:
+            shape = length, *array.shape[1:]
+            return array.new_zeros(shape) if hasattr(array, "new_zeros") else np.zeros_like(array, shape=shape)
+
+        return self._map(zeros)
 
     def split(self, parts: int) -> list[Batch]:
         """Divide into `parts` micro-batches of contiguous samples; some may be empty. `global_size` does not change."""
-        return [
-            Batch(self.inputs[cut], self.targets[cut], self.ids[cut], self.global_size, self.epoch, self.index)
-            for cut in blocks(len(self), parts)
-        ]
+        return [self._map(itemgetter(cut)) for cut in blocks(len(self), parts)]
+
+    def _map(self, change: Callable[[Any], Any]) -> Batch:
+        inputs = map_arrays(self.inputs, change, self.is_array)
+        targets = map_arrays(self.targets, change, self.is_array)
+        ids = change(self.ids)
+        return Batch(inputs, targets, ids, self.global_size, self.epoch, self.index, is_array=self.is_array)

@@ -128,5 +128,5 @@ class Loader:
                 if not self._defer_errors:
                     raise
                 self.error = error
-        zeros = Batch(*self._dataset.read(mine[:0]), mine[:0], len(ids), epoch, index).stand_in(len(mine))
+        zeros = Batch(*self._dataset.read(mine[:0]), mine[:0], len(ids), epoch, index).placeholder(len(mine))
         return UnreadBatch(zeros.inputs, zeros.targets, mine, len(ids), epoch, index, self.error)

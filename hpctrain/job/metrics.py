@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hpctrain.job.sections.training import LOSSES
 from hpctrain.job.settings import Job
 
 METRICS = (
@@ -24,16 +25,11 @@ def metrics_of(job: Job) -> tuple[str, ...]:
 
     `accuracy` is included if only the data will show whether there are classes.
     """
-    found = {"loss"}
-    if job.draws:
-        found |= {"accuracy", "classifier_accuracy", "generator_loss"}
-    elif job.reconstructs:
-        found.add("reconstruction_error")
-    elif job.training.loss != "mse":
-        found.add("accuracy")
-        # perplexity follows from the loss only without label smoothing
-        if job.reads_text and not job.training.label_smoothing:
-            found.add("perplexity")
+    loss = "adversarial" if job.draws else "cross_entropy" if job.loss == "auto" else job.loss
+    found = {"loss", *LOSSES[loss].metrics}
+    # perplexity follows from the loss only without label smoothing
+    if loss == "cross_entropy" and job.reads_text and not job.training.label_smoothing:
+        found.add("perplexity")
     if job.model.experts > 1:
         found.add("dropped_tokens")
     return tuple(name for name in METRICS if name in found)

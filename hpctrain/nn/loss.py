@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
+from typing import Any
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.module import Array, ArrayModule
 from hpctrain.nn.tensor_axis import TensorAxis
+
+
+@dataclass(frozen=True)
+class Loss:
+    """A loss function with the names of its metrics.
+
+    Attributes:
+        function: in torch, from outputs and targets to the sum of each metric over the samples. For NumPy and CuPy it
+            takes that library first, and returns the gradient with respect to the outputs after the summed loss.
+        metrics: "loss" first.
+    """
+
+    function: Callable[..., Sequence[Any]]
+    metrics: tuple[str, ...] = ("loss",)
 
 
 def cross_entropy(
@@ -162,3 +178,12 @@ def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float,
     loss += float(losses.sum(dtype="float64"))
     num_as_asked = int((of_drawn.argmax(axis=1) == targets).sum())
     return loss, gradient, num_as_asked, num_right, float(losses[:, 2].sum(dtype="float64"))
+
+
+LOSSES: Mapping[str, Loss] = {
+    "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
+    "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
+    "mse": Loss(mean_squared_error),
+    "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),
+}
+"""By the names in `hpctrain.job.sections.training`."""

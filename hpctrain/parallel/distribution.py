@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -17,7 +17,6 @@ from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.gradient_norm import scale_down, sum_of_norms
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
-from hpctrain.parallel.pipeline.executor import Chunks
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
@@ -27,6 +26,9 @@ from hpctrain.parallel.trainable import BackwardHooks, Notes, SharedLayers, one_
 from hpctrain.parallel.uneven import EvenSteps, JoinHooks
 from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 
 
 class Distribution:
@@ -71,7 +73,7 @@ class Distribution:
         self.num_steps = 0
         self.gradient_norm = math.nan
         self.join_hooks: JoinHooks = EvenSteps()
-        self.chunks: Chunks | None = None
+        self.chunks: TorchChunks | None = None
         self.layers: SharedLayers | None = None
         self._passes = 0  # number of backward passes since the last step
         # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the

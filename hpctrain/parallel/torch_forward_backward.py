@@ -5,13 +5,8 @@ The user's loss function must return a sum over samples.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from math import isfinite
-from operator import itemgetter
-from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 from zlib import crc32
 
@@ -19,23 +14,27 @@ import numpy as np
 import torch
 
 from hpctrain.comm.operation import Op
+from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
-from hpctrain.layout.blocks import blocks
+from hpctrain.nn.loss import Loss
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.domain.torch_images import SharedImages
-from hpctrain.parallel.pipeline.executor import MicroBatches
-from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
+from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.same_samples import check_same_samples
+from hpctrain.parallel.step import Step
 from hpctrain.parallel.torch_same_samples import checksum
+from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
 from hpctrain.parallel.trainable import SharedLayers
 from hpctrain.parallel.uneven import EvenSteps
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
+
+_MESSAGE = np.dtype("S500")  # of an exception
 
 
-def forward_backward(model: torch.nn.Module, loss_fn: Loss, inputs: Any, targets: Any) -> float:
+def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any, targets: Any) -> float:
     """Compute the gradients of a batch. Returns its mean loss over the samples of all replicas, on every rank.
 
         optimizer.zero_grad()
@@ -55,7 +54,7 @@ def forward_backward(model: torch.nn.Module, loss_fn: Loss, inputs: Any, targets
             as shown there, dropout in stages is the same on every mesh. For a model with several arguments, pass a
             tuple, or a dict by their names.
         targets: (n, ...), also if `loss_fn` does not use them. For several losses pass a tuple, list or dict, which is
-            passed on to `loss_fn`.
+            passed on to `loss_fn`. Both may be nested; values other than tensors are passed on undivided.
 
     All ranks must call this. Raises ModelError for a model that is not distributed, ranks that do not step together,
     stages with different numbers of samples, different numbers of inputs and targets, stages whose gradients have not
@@ -64,6 +63,48 @@ def forward_backward(model: torch.nn.Module, loss_fn: Loss, inputs: Any, targets
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
     distribution = distribution_of(model, "forward_backward()")
+    _check_call(distribution, model)
+    plan, trains = distribution.plan, torch.is_grad_enabled()
+    in_stages = plan.placement.num_stages > 1
+    batch, kind = _agree_on_batch(distribution, model, inputs, targets)
+    chunks = distribution.chunks = distribution.chunks or _chunks_of(model, distribution.layers)
+    user_loss = chunks.loss_fn
+    assert isinstance(user_loss, UserLoss)
+    has_first_sample = len(batch) > 0 and batch.ids[0] == 0 and plan.axes["domain"].rank == 0
+    step = Step(chunks, plan, batch)
+    plan.messages.begin(kind)
+    failure: Exception | None = None
+    try:
+        with user_loss.calling(loss_fn, checks=has_first_sample):
+            if trains:
+                step.compute_gradients(distribution)
+            else:
+                step.evaluate()
+    except Exception as error:
+        if not in_stages:
+            if trains and plan.num_passes > 1:  # earlier micro-batches of this step left gradients
+                distribution.drop_pass()
+            raise
+        step.cancel()
+        failure = error
+    mismatch = (0.0, 0.0) if plan.axes["tensor"].rank else user_loss.mismatch  # the first rank has found the same
+    mine = np.array([step.sums().metrics["loss"], *mismatch])
+    total = _sum_of_stages(distribution, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
+    loss, once, twice = total.tolist()
+    if once:
+        if trains:
+            distribution.drop_step()
+        raise ModelError(
+            f"loss_fn returned {once:.6g} for some samples, and {twice:.6g} when each was used twice: it must "
+            "return the sum over samples, not the mean. Use for example partial(cross_entropy, "
+            'reduction="sum"), applied to the outputs, not to a loss computed by the model; for a penalty on '
+            "weights, call its backward() afterwards"
+        )
+    return float(loss / max(batch.global_size, 1))
+
+
+def _check_call(distribution: Distribution, model: torch.nn.Module) -> None:
+    """Raise ModelError if this model cannot make a step now. This rank alone."""
     plan = distribution.plan
     if not isinstance(model, torch.nn.Module):
         raise ModelError("forward_backward() only supports torch modules: call forward() and backward() of your model")
@@ -86,54 +127,33 @@ def forward_backward(model: torch.nn.Module, loss_fn: Loss, inputs: Any, targets
             "backward() was called before forward_backward(), which completes the gradients of a stage: call "
             "it afterwards, for example for a penalty on weights"
         )
-    lengths = [[len(its) if its.dim() else 0 for its in tensors_in(value)] for value in (inputs, targets)]
+
+
+def _agree_on_batch(distribution: Distribution, model: torch.nn.Module, inputs: Any, targets: Any) -> tuple[Batch, int]:
+    """This replica's part of the global batch, and the `_kind` of its inputs. All ranks; see `_agree`."""
+    plan = distribution.plan
+    lengths = [[len(tensor) if tensor.dim() else 0 for tensor in tensors_in(nest)] for nest in (inputs, targets)]
     num_samples = max(lengths[0], default=0)
-    num_targets = next((its for its in chain(*lengths) if its != num_samples), num_samples if lengths[1] else 0)
+    others = (length for length in chain(*lengths) if length != num_samples)
+    num_targets = next(others, num_samples if lengths[1] else 0)
     is_late = torch.is_grad_enabled() and _has_averaged(distribution, model)
-    everybody, kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
-    if distribution.layers and in_stages:  # otherwise the model compares them
+    global_size, kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
+    if distribution.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         distribution.layers.agree(inputs, targets)
     if isinstance(model, TorchStage) and model.needs_inputs:
         check_same_samples(plan.axes["pipeline"], checksum(inputs))
     number, count = replica(model)
-    step = distribution.num_steps
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
-    samples = [
-        Samples(each_tensor(inputs, itemgetter(its)), each_tensor(targets, itemgetter(its)), ids[its], step, loss_fn)
-        for its in blocks(num_samples, plan.accumulation.num_micro_batches)
-    ]
-    scale = plan.accumulation.loss_scale / max(everybody, 1)
-    chunks = distribution.chunks = distribution.chunks or LossChunks(model, distribution.layers)
-    micro_batches = MicroBatches(chunks, plan, samples, scale, distribution.reduce)
-    plan.messages.begin(kind)
-    failure: Exception | None = None
-    try:
-        micro_batches.run(plan.schedule if torch.is_grad_enabled() else plan.forward_only(len(samples)))
-        if torch.is_grad_enabled():
-            distribution.skip_passes(sum(not len(its) for its in samples))
-    except Exception as error:
-        if not in_stages:
-            if torch.is_grad_enabled() and plan.num_passes > 1:  # earlier micro-batches of this step left gradients
-                distribution.drop_pass()
-            raise
-        micro_batches.cancel()
-        failure = error
-    mine = np.zeros(3)
-    if not plan.axes["tensor"].rank:  # the other ranks have computed the same samples
-        for sums, _ in micro_batches.metrics.values():
-            mine += [*map(float, sums)]
-    total = _sum_of_stages(distribution, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
-    loss, once, twice = map(float, total)
-    if once:
-        if torch.is_grad_enabled():
-            distribution.drop_step()
-        raise ModelError(
-            f"loss_fn returned {once:.6g} for some samples, and {twice:.6g} when each was used twice: it must "
-            "return the sum over samples, not the mean. Use for example partial(cross_entropy, "
-            'reduction="sum"), applied to the outputs, not to a loss computed by the model; for a penalty on '
-            "weights, call its backward() afterwards"
-        )
-    return loss / max(everybody, 1)
+    epoch = distribution.num_steps  # every step has the same ids, and needs other masks of dropout
+    return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind
+
+
+def _chunks_of(model: torch.nn.Module, layers: SharedLayers | None) -> TorchChunks:
+    """The passes of a distributed model, of which ranks divide `layers`."""
+    loss, stage = Loss(UserLoss()), model if isinstance(model, TorchStage) else None
+    if isinstance(layers, SharedImages):
+        return TorchChunks(model, layers.chunks, loss, layers.part, stage)
+    return TorchChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
 
 
 def _sum_of_stages(distribution: Distribution, mine: np.ndarray, failure: Exception | None) -> np.ndarray:
@@ -151,12 +171,12 @@ def _sum_of_stages(distribution: Distribution, mine: np.ndarray, failure: Except
             return np.array(sums)
     plan.messages.is_under_way = True  # also on ranks that have finished
     distribution.drop_pass()
-    words = f"rank {world.world_rank}, stage {stage}: {type(failure).__name__}: {failure}"
-    gathered = world.all_gather_async(np.array([words.encode()] if failure else [], _WORDS))
+    message = f"rank {world.world_rank}, stage {stage}: {type(failure).__name__}: {failure}"
+    gathered = world.all_gather_async(np.array([message.encode()] if failure else [], _MESSAGE))
     if failure is not None and is_cause:
         raise failure
-    failures = [its.decode(errors="replace") for its in gathered.wait()]
-    causes = [its for its in failures if f" {CommunicationError.__name__}: " not in its] or failures
+    failures = [sent.decode(errors="replace") for sent in gathered.wait()]
+    causes = [text for text in failures if f" {CommunicationError.__name__}: " not in text] or failures
     error = CommunicationError(f"a stage raised an exception in forward_backward(): {'; '.join(causes)}")
     error.is_consequence = True
     raise error from failure
@@ -178,14 +198,14 @@ def replica(model: torch.nn.Module) -> tuple[int, int]:
 def _has_averaged(distribution: Distribution, model: torch.nn.Module) -> bool:
     """Whether stages already have averaged gradients, to which no pass can add."""
     unused = distribution.plan.placement.num_stages > 1 and distribution.has_averaged
-    return unused and any(its.grad is not None and bool(its.grad.any()) for its in model.parameters())
+    return unused and any(weight.grad is not None and bool(weight.grad.any()) for weight in model.parameters())
 
 
 def _kind(inputs: Any) -> int:
     """A number for all that the shapes and dtypes of activations depend on, except the number of samples."""
     tensors = [*tensors_in(inputs)]
-    autocast = [torch.is_autocast_enabled(its.device.type) for its in tensors]
-    return crc32(repr([autocast, *((its.shape[1:], its.dtype) for its in tensors)]).encode())
+    autocast = [torch.is_autocast_enabled(tensor.device.type) for tensor in tensors]
+    return crc32(repr([autocast, *((tensor.shape[1:], tensor.dtype) for tensor in tensors)]).encode())
 
 
 def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: int) -> tuple[int, int]:
@@ -213,143 +233,5 @@ def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: 
             "have already been averaged: pass all samples of a step at once, with more micro_batches=..., or "
             "call zero_grad()"
         )
-    everybody = int(plan.axes["data"].all_reduce(np.array([num_samples]), Op.SUM)[0])
-    return everybody // plan.axes["domain"].size, kind
-
-
-Loss = Callable[[Any, Any], torch.Tensor]
-"""From outputs (n, ...) and targets (n, ...) to the sum of the loss over the n samples, a tensor with one number."""
-
-_WORDS = np.dtype("S500")  # of an exception
-_ROUNDING = 1e-4  # relative tolerance for a sum; a penalty on weights may be as small
-_ROUNDING_16_BITS = 0.05  # the same for a loss computed in 16 bits
-
-
-@dataclass(frozen=True)
-class Samples:
-    """A micro-batch of n samples.
-
-    Attributes:
-        inputs, targets: (n, ...) each.
-        ids: (n,) int64, their positions in the batch of all replicas.
-        epoch: the number of the step. Dropout is keyed by it and the ids.
-        loss_fn: called with outputs and targets.
-    """
-
-    inputs: Any
-    targets: Any
-    ids: np.ndarray
-    epoch: int
-    loss_fn: Loss
-
-    def __len__(self) -> int:
-        return len(self.ids)
-
-    def stand_in(self) -> Samples:
-        """Two samples of zeros with the same structure: for a pass that is made only for other ranks."""
-        inputs, targets = each_tensor((self.inputs, self.targets), lambda x: x.new_zeros((2, *x.shape[1:])))
-        return Samples(inputs, targets, np.zeros(2, np.int64), self.epoch, self.loss_fn)
-
-    def loss(self, outputs: Any, targets: Any) -> torch.Tensor:
-        """Raises ModelError if the loss is not a single number."""
-        loss = self.loss_fn(outputs, targets)
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            kind = f"tensor of shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
-            raise ModelError(
-                f"loss_fn returned a {kind}, but must return a tensor with one number, the sum over samples"
-            )
-        return loss
-
-
-class LossChunks(TorchChunks):
-    """Implements `Chunks` for micro-batches that are `Samples`.
-
-    Its metrics are the loss, and two numbers that show whether `loss_fn` returns a sum: if not, they are the loss of
-    some samples, and of the same samples used twice; otherwise zeros. In each step, the rank with the outputs of the
-    first sample checks this.
-    """
-
-    def __init__(self, model: torch.nn.Module, layers: SharedLayers | None = None) -> None:
-        """`layers`: the layers of the model that ranks divide."""
-        if isinstance(layers, SharedImages):
-            super().__init__(model, layers.chunks, layers.part)
-        else:
-            super().__init__(model, model.chunks if isinstance(model, TorchStage) else {0: partial(call_with, model)})
-        self._weight_gradients = model.weight_gradients if isinstance(model, TorchStage) else None
-        self._sums: set[Hashable] = set()  # loss functions that return sums, by their `_meaning`
-
-    def forward(self, batch: Samples, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
-        """Stages may also need the inputs of the model."""
-        if isinstance(self.model, TorchStage):
-            self.model.begin(chunk, batch.inputs)
-        return super().forward(batch, chunk, inputs)
-
-    def loss(self, its: TorchPass) -> Sequence[torch.Tensor | float]:
-        """Raises ModelError if the loss is not a single number."""
-        own = self._domain.samples(len(its.batch))
-        targets, num_samples = each_tensor(its.batch.targets, itemgetter(own)), len(its.batch.ids[own])
-        if not num_samples:  # other ranks have the samples, and wait for this one in the backward pass
-            its.result = sum(output.sum() for output in tensors_in(its.result))  # type: ignore[assignment]
-            return 0.0, 0.0, 0.0
-        is_first = its.batch.ids[0] == 0 and self._domain.rank == 0
-        unlike_sum = self._check(its.result, targets, num_samples, its.batch) if is_first else (0.0, 0.0)
-        its.result = its.batch.loss(its.result, targets)
-        return its.result.detach(), *unlike_sum
-
-    @torch.no_grad()
-    def _check(self, outputs: Any, targets: Any, num_samples: int, batch: Samples) -> tuple[float, float]:
-        """Uses half of the samples, before the graph of the loss exists: so it needs no additional memory."""
-        meaning = _meaning(batch.loss_fn)
-        if meaning in self._sums or not _is_cut_by_samples(outputs, num_samples):
-            return 0.0, 0.0
-        half = (num_samples + 1) // 2
-        some = each_tensor((outputs, targets), lambda its: its[:half] if its.dim() else its)
-        once = float(batch.loss(*some))
-        again = [*range(half), *range(half)]  # an index, because ranks may have the logits of some classes only
-        twice = float(batch.loss(*each_tensor(some, lambda its: its[again] if its.dim() else its)))
-        if not once or not isfinite(once + twice):  # no conclusion is possible: check again in the next step
-            return 0.0, 0.0
-        is_rough = any(its.is_floating_point() and its.itemsize < 4 for its in tensors_in(some))
-        rounding = _ROUNDING_16_BITS if is_rough else _ROUNDING
-        if abs(twice - 2 * once) > rounding * abs(once):
-            return once, twice
-        self._sums.add(meaning)
-        return 0.0, 0.0
-
-
-_KINDS = str, bool, partial, FunctionType, torch.nn.modules.loss._Loss
-"""Types of attributes that distinguish loss functions."""
-
-
-def _is_cut_by_samples(outputs: Any, num_samples: int) -> bool:
-    """Whether all outputs of a model are tensors (n, ...), or single numbers, such as its own loss."""
-    shapes = [its.shape[:1] for its in tensors_in(outputs)]
-    return bool(shapes) and all(its in ((), (num_samples,)) for its in shapes)
-
-
-def _meaning(function: Any) -> Hashable:
-    """An identifier of a loss function that is the same if it is created again in each step. Keeps only its code alive.
-
-    It consists of its code and of its constants: strings such as "sum", functions, and losses of torch, also inside
-    objects.
-    """
-    found: list[Hashable] = []
-    parts, seen = [function], set[int]()
-    while parts:
-        its = parts.pop()
-        if isinstance(its, partial):
-            parts += [its.func, *its.args, *its.keywords.values()]
-        elif isinstance(its, FunctionType) and id(its) not in seen:  # recursive functions refer to themselves
-            seen.add(id(its))
-            found.append(its.__code__)
-            filled = [cell.cell_contents for cell in its.__closure__ or () if cell != CellType()]
-            parts += [*filled, *(its.__defaults__ or ())]
-        elif isinstance(its, (str, bool)):
-            found.append(its)
-        elif isinstance(its, MethodType):
-            parts += [its.__func__, its.__self__]
-        else:
-            found.append((type(its), getattr(its, "__qualname__", None)))
-            kept = {} if isinstance(its, (type, ModuleType)) else getattr(its, "__dict__", {})
-            parts += [part for part in (*kept.values(), *kept.get("_modules", {}).values()) if isinstance(part, _KINDS)]
-    return tuple(found)
+    global_size = int(plan.axes["data"].all_reduce(np.array([num_samples]), Op.SUM)[0])
+    return global_size // plan.axes["domain"].size, kind

@@ -1,12 +1,16 @@
-"""Arguments and results of a torch module: tensors, alone or in tuples, lists and mappings."""
+"""Arguments and results of a torch module: nests (pytrees) of tensors; see `hpctrain.arrays.nest`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from copy import copy
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
+
+from hpctrain.arrays.nest import arrays_in, map_arrays
+
+is_tensor = torch.Tensor.__instancecheck__
+"""Same as `torch.is_tensor`, but faster: modes and subclasses ask it for each argument of each operation."""
 
 
 def call_with(module: Callable[..., Any], inputs: Any) -> Any:
@@ -18,28 +22,9 @@ def call_with(module: Callable[..., Any], inputs: Any) -> Any:
 
 def tensors_in(value: Any) -> Iterator[torch.Tensor]:
     """All of them, in their order."""
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, (tuple, list)):
-        for its in value:
-            yield from tensors_in(its)
-    elif isinstance(value, Mapping):
-        yield from tensors_in([*value.values()])
+    return arrays_in(value, is_tensor)
 
 
 def each_tensor(value: Any, change: Callable[[torch.Tensor], Any]) -> Any:
-    """The same structure with other tensors.
-
-    Tuples, lists and mappings keep their types, and other values are unchanged.
-    """
-    if isinstance(value, torch.Tensor):
-        return change(value)
-    if isinstance(value, MutableMapping):
-        made = copy(value)
-        for name, its in value.items():
-            made[name] = each_tensor(its, change)
-        return made
-    if isinstance(value, (tuple, list)):
-        changed = [each_tensor(its, change) for its in value]
-        return value._make(changed) if hasattr(value, "_make") else type(value)(changed)
-    return value
+    """The same structure with other tensors."""
+    return map_arrays(value, change, is_tensor)

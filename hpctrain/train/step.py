@@ -1,8 +1,8 @@
-"""One training step, and one evaluation: the same for every strategy and every engine."""
+"""What a job does around the passes of `parallel/step.py`: the update, evaluations, and losses that are not finite."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 from itertools import groupby
 from math import isfinite
@@ -14,9 +14,9 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.pipeline.executor import MicroBatches
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.engines.engine import Engine, Sums
+from hpctrain.parallel.step import MetricSums, Step
+from hpctrain.train.engines.engine import Engine
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import AgreedVotes, Votes, agree
 
@@ -34,23 +34,15 @@ def train_step(
 ) -> AgreedVotes:
     """Compute a global batch and update the weights. All ranks that step together.
 
-    A batch whose loss or gradient is not finite leaves model and optimizer unchanged.
-
-    Gradients are averaged over ranks, so each rank scales its sum such that the mean over ranks is the mean over
-    samples: exact for any number of samples on each rank. `votes` are this rank's own.
+    A batch whose loss or gradient is not finite leaves model and optimizer unchanged. `votes` are this rank's own.
     """
     plan = distribution.plan
     with timer.section("compute"):
         put_buffers_back = engine.keep_buffers()
         engine.zero_grad()
-        scale = plan.precision.loss_scale * plan.accumulation.loss_scale / batch.global_size
-        cut = batch.split(plan.accumulation.num_micro_batches)
-        micro_batches = MicroBatches(engine, plan, cut, scale, distribution.reduce)
-        micro_batches.run(timer.passes.timed(plan.schedule))
-        distribution.skip_passes(sum(not len(its) for its in cut))
-        sums = _sums(engine, plan, micro_batches)
-        if plan.axes["tensor"].rank:  # the first rank has counted the same samples
-            sums = Sums.zero(engine.metrics)
+        step = Step(engine, plan, batch)
+        step.compute_gradients(distribution, timer.passes.timed)
+        sums = step.sums()
     with timer.section("optimizer"):
         gradient = distribution.average()
     agreed = agree(plan, sums, votes, gradient)
@@ -64,48 +56,35 @@ def train_step(
     return agreed
 
 
-def _sums(engine: Engine, plan: Plan, micro_batches: MicroBatches) -> Sums:
-    """Sums over all samples whose loss was computed on this rank. Waits for the device.
-
-    If ranks divide samples, each has a part of their metrics, and the first one counts them.
-    """
-    names, counts = engine.metrics, plan.axes["domain"].rank == 0
-    each = (
-        Sums(dict(zip(names, map(float, sums), strict=True)), number if counts else 0)
-        for sums, number in micro_batches.metrics.values()
-    )
-    return sum(each, Sums.zero(names))
-
-
-def _evaluate(engine: Engine, plan: Plan, batches: Sequence[Batch]) -> MicroBatches:
-    """Compute batches without training. All ranks of a pipeline."""
-    micro_batches = MicroBatches(engine, plan, batches)
+def _evaluate(engine: Engine, plan: Plan, batch: Batch, num_micro_batches: int = 1) -> Step:
+    """Compute a batch without training. All ranks of a replica."""
+    step = Step(engine, plan, batch, num_micro_batches)
     with engine.evaluating():
-        micro_batches.run(plan.forward_only(len(batches)))
-    return micro_batches
+        step.evaluate()
+    return step
 
 
 def evaluate(
     engine: Engine, plan: Plan, group: Group, loader: Loader, batch_size: int, is_given_up: Callable[[], bool]
-) -> Sums | None:
+) -> MetricSums | None:
     """Sums over the whole data set of `loader`, the same on every rank.
 
     All ranks of `group` must call, and the ranks that compute with them. Every sample counts exactly once, for any
     number of ranks. `is_given_up` is called between global batches, equally often on every rank: if it returns True on
     all of them, the sums are None.
     """
-    sums = Sums.zero(engine.metrics)
+    sums = MetricSums.zero(engine.metrics)
     with closing(loader.evaluation(batch_size)) as batches:
         by_global_batch = groupby(batches, attrgetter("index"))
         for index in range(loader.evaluation_length(batch_size)):
             if index and is_given_up():
                 return None
             for batch in next(by_global_batch, (index, ()))[1]:  # a rank may have no samples of a batch
-                sums += _sums(engine, plan, _evaluate(engine, plan, [batch]))
+                sums += _evaluate(engine, plan, batch).sums()
     totals = group.all_reduce(sums.array(), Op.SUM)
-    for axis in ("experts", "pipeline"):
+    for axis in ("experts", "pipeline", "tensor"):
         totals = plan.axes[axis].all_reduce(totals, Op.SUM)
-    return Sums.zero(engine.metrics).with_totals(totals)
+    return sums.with_totals(totals)
 
 
 def non_finite_gradient(plan: Plan, batch: Batch, step: int) -> NonFiniteLossError:
@@ -123,8 +102,8 @@ def name_non_finite(engine: Engine, plan: Plan, batch: Batch, step: int) -> NonF
     All ranks that step together.
     """
     most = max(plan.execution_mode.gather(len(batch)).values())  # all ranks make the same number of passes: see `Plan`
-    metrics = _evaluate(engine, plan, batch.split(most)).metrics
-    mine = [int(batch.ids[number]) for number, (sums, _) in metrics.items() if not all(map(isfinite, map(float, sums)))]
+    metrics = _evaluate(engine, plan, batch, most).metrics()
+    mine = [int(batch.ids[number]) for number, sums in metrics.items() if not all(map(isfinite, sums))]
     gathered = plan.execution_mode.gather((mine, len(metrics)))
     named = "; ".join(f"rank {rank}: samples {ids[:5]}" for rank, (ids, _) in gathered.items() if ids)
     of_weights = "the weights are no longer finite or too large"

@@ -23,10 +23,11 @@ from hpctrain.job.settings import Job
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.step import MetricSums
 from hpctrain.train.balance import Balance
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
 from hpctrain.train.checkpoint_saver import CheckpointSaver
-from hpctrain.train.engines.engine import Engine, Sums
+from hpctrain.train.engines.engine import Engine
 from hpctrain.train.step import ADVICE, evaluate, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.timing.step_statistics import StepStatistics
 from hpctrain.train.timing.step_timer import StepTimer
@@ -85,7 +86,7 @@ class Trainer:
 
     def __post_init__(self) -> None:
         self._evaluated_step = -1
-        self._epoch_sums = Sums.zero(self.engine.metrics)
+        self._epoch_sums = MetricSums.zero(self.engine.metrics)
         self._has_perplexity = "perplexity" in metrics_of(self.job)
         self._meeting: int | None = None  # the step at whose end all ranks meet
         self._votes = Votes()  # votes of all ranks: what to do when they meet
@@ -107,7 +108,7 @@ class Trainer:
         if is_newest:
             self.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
-            self._epoch_sums = Sums({name: epoch[name] for name in self.engine.metrics}, int(epoch["samples"]))
+            self._epoch_sums = MetricSums({name: epoch[name] for name in self.engine.metrics}, int(epoch["samples"]))
             self.final.update(_named("train", self._means(self._epoch_sums)))
 
     @property
@@ -162,9 +163,9 @@ class Trainer:
                 if self._stops_before(batch):
                     return True
                 if self.step % per_epoch == 0:
-                    self._epoch_sums = Sums.zero(self.engine.metrics)
+                    self._epoch_sums = MetricSums.zero(self.engine.metrics)
                 # A rank that does not step together with the others goes on without samples until they meet.
-                if self._run_step(batch.stand_in(0) if isinstance(batch, UnreadBatch) else batch):
+                if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch):
                     return True
                 if self.balance and self.balance.is_due:
                     break
@@ -221,7 +222,7 @@ class Trainer:
         self.step += 1
         seconds = self.timer.end_step()
         together = self._meet(agreed.votes)
-        late = late_sums(self.plan, self.engine.metrics) if together else Sums.zero(self.engine.metrics)
+        late = late_sums(self.plan, self.engine.metrics) if together else MetricSums.zero(self.engine.metrics)
         self._epoch_sums += agreed.sums + late if agreed.is_finite else late
         stops = together and self._votes.stop
         saves = together and (self._votes.save or self.saver.is_due_by_steps(self.step))
@@ -278,7 +279,7 @@ class Trainer:
         if not self.callbacks:  # if ranks do not step together, no other rank knows it
             log.warning("%s", note)
 
-    def _record(self, batch: Batch, sums: Sums, rate: float, seconds: dict[str, float]) -> StepRecord:
+    def _record(self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float]) -> StepRecord:
         # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
         is_first = not any(self.plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
         self.step_statistics.add(seconds, len(batch) if is_first else 0)
@@ -298,7 +299,7 @@ class Trainer:
             more=means,
         )
 
-    def _means(self, sums: Sums) -> dict[str, float]:
+    def _means(self, sums: MetricSums) -> dict[str, float]:
         """The mean of each metric; the perplexity is computed from one of them."""
         means = sums.means()
         return {**means, "perplexity": float(np.exp(means["loss"]))} if self._has_perplexity else means

@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.engines.engine import Sums
+from hpctrain.parallel.step import MetricSums
 
 _SECONDS_BETWEEN_VOTES = 1.0
 
@@ -41,7 +41,7 @@ class AgreedVotes:
         gradient: the sum of one number from each rank, finite if all gradients are finite.
     """
 
-    sums: Sums
+    sums: MetricSums
     votes: Votes
     gradient: float
 
@@ -56,7 +56,7 @@ class AgreedVotes:
         return self.has_finite_loss and isfinite(self.gradient)
 
 
-def agree(plan: Plan, sums: Sums, votes: Votes, gradient: float) -> AgreedVotes:
+def agree(plan: Plan, sums: MetricSums, votes: Votes, gradient: float) -> AgreedVotes:
     """Exchange sums, votes and a number that is finite if this rank's gradient is finite. Once in each step.
 
     All ranks that step together.
@@ -75,12 +75,12 @@ def meet(plan: Plan, step: int, votes: Votes) -> tuple[int, Votes]:
     return plan.execution_mode.meet(step, numbers), _votes(numbers)
 
 
-def late_sums(plan: Plan, names: Sequence[str]) -> Sums:
+def late_sums(plan: Plan, names: Sequence[str]) -> MetricSums:
     """The sums of other ranks' steps that `agree` has not returned yet; `names` are those of their metrics.
 
     All ranks, after `meet`.
     """
-    sums = Sums.zero(names)
+    sums = MetricSums.zero(names)
     metrics = np.append(sums.array(), 0.0)
     plan.execution_mode.add_late(metrics)
     return sums.with_totals(metrics[:-1])

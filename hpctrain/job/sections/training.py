@@ -2,11 +2,32 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
 
 from pydantic import Field
 
 from hpctrain.job.sections.section import Section
+
+
+class LossFacts(NamedTuple):
+    """What is known of a loss before a library is loaded. `nn/loss.py` and `nn/torch_loss.py` compute it.
+
+    Attributes:
+        targets: what it compares the outputs with.
+        metrics: the names of its metrics, besides "loss".
+    """
+
+    targets: Literal["classes", "values", "inputs"]
+    metrics: tuple[str, ...] = ()
+
+
+LOSSES: Mapping[str, LossFacts] = {
+    "adversarial": LossFacts("classes", ("accuracy", "classifier_accuracy", "generator_loss")),  # of model.kind=gan
+    "cross_entropy": LossFacts("classes", ("accuracy",)),
+    "mse": LossFacts("values"),
+    "reconstruction": LossFacts("inputs", ("reconstruction_error",)),
+}
 
 
 class Training(Section):

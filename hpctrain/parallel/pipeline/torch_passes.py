@@ -1,20 +1,26 @@
-"""Forward and backward passes through a torch module, or through its chunks on this rank; each pass is an object."""
+"""Forward pass, loss and backward pass of a torch module or of its chunks on this rank, for jobs and own loops."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
+from hpctrain.arrays.nest import map_arrays
+from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_stage import TorchStage
     from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, WeightHalf
 
 
@@ -30,10 +36,10 @@ class TorchPass:
         weight_half: after the first half of the backward pass, the second half.
     """
 
-    batch: Any
+    batch: Batch
     ids: torch.Tensor
     inputs: torch.Tensor | None
-    result: torch.Tensor
+    result: Any
     weight_half: WeightHalf | None = None
 
     @property
@@ -77,54 +83,86 @@ class _Take(torch.autograd.Function):
 
 
 class TorchChunks:
-    """Implements `Chunks` except for the loss."""
+    """Implements `Chunks`.
+
+    Attributes:
+        loss_fn: is called with the outputs of the last chunk, and the targets of the same samples.
+    """
 
     def __init__(
         self,
         model: torch.nn.Module,
-        chunks: Mapping[int, Callable[[torch.Tensor], torch.Tensor]],
+        chunks: Mapping[int, Callable[[Any], Any]],
+        loss: Loss,
         domain: DomainPart = WHOLE,
+        stage: TorchStage | None = None,
     ) -> None:
         """`chunks`: the parts of `model` by their numbers in the whole one; `{0: model}` if it is not cut.
 
-        `domain`: the part of each batch that they take and return.
+        `domain`: the part of each batch that they take and return. `stage`: the model, if it is one.
         """
-        self._domain = domain
         self.model = model
+        self.loss_fn = loss.function
+        self.metrics: Sequence[str] = loss.metrics
+        self._stage = stage
+        self._weight_gradients: WeightGradients | None = None if stage is None else stage.weight_gradients
+        self._num_sums = len(loss.metrics)
         self._chunks = chunks
-        self._weight_gradients: WeightGradients | None = None
+        self._domain = domain
         self._torch_device = next(model.parameters()).device
         self._dropouts = torch.nn.ModuleList(module for module in model.modules() if isinstance(module, KeyedDropout))
 
-    def first_inputs(self, batch: Any) -> torch.Tensor:
-        """The inputs of the first chunk for a micro-batch."""
-        inputs: torch.Tensor = batch.inputs
-        return inputs
+    def _model_inputs(self, batch: Batch) -> Any:
+        """The inputs of a micro-batch, as the model takes them."""
+        return batch.inputs
 
-    def forward(self, batch: Any, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
+    def _loss_arguments(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Both as `loss_fn` takes them."""
+        return outputs, targets
+
+    def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
         ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))]).to(self._torch_device)
         key_dropout(self._dropouts, batch.epoch, ids)
+        compute = self._chunks[chunk]
+        if self._stage is not None:
+            self._stage.begin(chunk, self._model_inputs(batch))
         if inputs is None:
-            return TorchPass(batch, ids, None, self._chunks[chunk](self.first_inputs(batch)))
+            return TorchPass(batch, ids, None, compute(self._model_inputs(batch)))
         inputs = inputs.detach().requires_grad_(inputs.is_floating_point() or inputs.is_complex())
-        return TorchPass(batch, ids, inputs, self._chunks[chunk](_Take.apply(inputs)))  # type: ignore[no-untyped-call]
+        return TorchPass(batch, ids, inputs, compute(_Take.apply(inputs)))  # type: ignore[no-untyped-call]
+
+    def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
+        """Returns tensors: on a GPU, backward starts without waiting for them."""
+        batch, outputs = forward_pass.batch, forward_pass.result
+        own = self._domain.samples(len(batch))
+        if own.start == own.stop:  # other ranks have the samples, and wait for this one in the backward pass
+            forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
+            return [0.0] * self._num_sums
+        targets = map_arrays(batch.targets, itemgetter(own), batch.is_array)
+        loss, *others = self.loss_fn(*self._loss_arguments(outputs, targets))
+        if (share := self._domain.share) < 1:
+            loss, *others = (total * share for total in (loss, *others))
+        forward_pass.result = loss
+        return loss.detach(), *others
 
     @contextmanager
     def unobserved(self) -> Iterator[None]:
         """For the statistics of normalisation layers."""
         norms = (module for module in self.model.modules() if isinstance(module, _NormBase))
-        buffers = [(its.data, its.clone()) for module in norms for its in module.buffers()]
+        buffers = [(buffer.data, buffer.clone()) for module in norms for buffer in module.buffers()]
         try:
             yield
         finally:
             for now, before in buffers:
                 now.copy_(before)  # through `data`: autograd has kept them too, but does not use them
 
-    def backward(self, its: TorchPass, gradient: torch.Tensor | float, is_last: bool = True) -> torch.Tensor | None:
+    def backward(
+        self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True
+    ) -> torch.Tensor | None:
         """Uses autograd."""
         self._add_in_place(not is_last)
-        return self._backward(its, gradient, torch.autograd.backward)
+        return self._backward(forward_pass, gradient, torch.autograd.backward)
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """From now on large layers, with halves all layers, compute the gradients of their weights themselves."""
@@ -137,47 +175,48 @@ class TorchChunks:
         if self._weight_gradients:
             self._weight_gradients.add_in_place = may
 
-    def backward_input(self, its: TorchPass, gradient: torch.Tensor | float) -> torch.Tensor | None:
+    def backward_input(self, forward_pass: TorchPass, gradient: torch.Tensor | float) -> torch.Tensor | None:
         """The layers save the data for the second half."""
 
         def first_half(result: torch.Tensor) -> None:
             assert self._weight_gradients
-            its.weight_half = self._weight_gradients.backward_input(result, its.inputs)
+            forward_pass.weight_half = self._weight_gradients.backward_input(result, forward_pass.inputs)
 
-        return self._backward(its, gradient, first_half)
+        return self._backward(forward_pass, gradient, first_half)
 
-    def backward_weight(self, its: TorchPass, is_last: bool = True) -> None:
+    def backward_weight(self, forward_pass: TorchPass, is_last: bool = True) -> None:
         """Uses the saved data."""
         self._add_in_place(not is_last)
-        if its.weight_half is not None:
-            its.weight_half.backward()
+        if forward_pass.weight_half is not None:
+            forward_pass.weight_half.backward()
 
     def _backward(
-        self, its: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
+        self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
     ) -> torch.Tensor | None:
         """Blocks that compute their activations again drop the same elements, whatever passes came in between.
 
         Raises ModelError if the previous chunks would get no gradient, because the optimizer would still change their
         weights.
         """
-        key_dropout(self._dropouts, its.batch.epoch, its.ids)
+        key_dropout(self._dropouts, forward_pass.batch.epoch, forward_pass.ids)
         if not isinstance(gradient, torch.Tensor):
-            if not its.result.requires_grad:
+            if not forward_pass.result.requires_grad:
                 raise ModelError(
                     "the loss does not depend on the weights of the model: compute it from floating-point outputs, not "
                     "from the result of a comparison, argmax() or detach()"
                 )
-            run(its.result * gradient)
-        elif its.result.requires_grad:  # the first chunk may have no weights
-            run(_BeginWith.apply(its.result, gradient))  # type: ignore[no-untyped-call]
-        if its.inputs is None:
+            run(forward_pass.result * gradient)
+        elif forward_pass.result.requires_grad:  # the first chunk may have no weights
+            run(_BeginWith.apply(forward_pass.result, gradient))  # type: ignore[no-untyped-call]
+        inputs = forward_pass.inputs
+        if inputs is None:
             return None
-        if its.inputs.requires_grad and its.inputs.grad is None:
+        if inputs.requires_grad and inputs.grad is None:
             raise ModelError(
                 "a part of the model returns no gradient to the previous one, which would not be trained: look for "
                 "detach(), or use parallel.pipeline=1"
             )
-        return torch.zeros_like(its.inputs) if its.inputs.grad is None else its.inputs.grad  # tokens have no gradient
+        return torch.zeros_like(inputs) if inputs.grad is None else inputs.grad  # tokens have no gradient
 
     def empty(self, shape: tuple[int, ...], dtype: str) -> torch.Tensor:
         """Allocated on the device of the model."""

@@ -26,6 +26,7 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.model_parallel import share_module
 from hpctrain.parallel.precision import Precision
+from hpctrain.train.engines.build_loss import build_loss, choose_loss
 from hpctrain.train.engines.device import use_cupy_gpu, use_torch_device
 from hpctrain.train.engines.engine import Engine
 
@@ -132,7 +133,10 @@ def import_library(engine: str) -> None:
 def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
     import torch
 
+    from hpctrain.models.torch_outputs import checking_outputs
+    from hpctrain.nn.torch_loss import LOSSES
     from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+    from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
     from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
     from hpctrain.train.engines.torch_engine import TorchEngine
 
@@ -147,25 +151,12 @@ def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
     optimizer = build_torch_optimizer(job.optimizer, _trained(model))
     set_lr_factors(optimizer, job.optimizer.lr_factors, [*model.named_parameters()])
     inputs = getattr(torch, Precision(job.training.precision).sixteen_bits or "float32")
-    loss, seed = _loss(job, data), job.run.seed
-    if stage.classes and loss != "cross_entropy":
-        raise ModelError(
-            f"parallel.tensor={job.parallel.tensor}: each rank only has some outputs of the last layer, but the "
-            f'loss "{loss}" needs all: in your own model use column(gather=True) for this layer, otherwise '
-            "parallel.tensor=1"
-        )
+    name = _loss_name(job, data)
+    loss = build_loss(name, job.training, LOSSES, split_cross_entropy, stage.classes)
+    if job.model.factory and not stage.classes:
+        loss = checking_outputs(loss, data.train.num_classes)
     return TorchEngine(
-        model,
-        optimizer,
-        loss=loss,
-        seed=seed,
-        inputs=inputs,
-        chunks=stage.chunks,
-        domain=stage.domain,
-        classes=stage.classes,
-        num_classes=data.train.num_classes if loss == "cross_entropy" else None,
-        is_own=bool(job.model.factory) and not stage.classes,
-        label_smoothing=job.training.label_smoothing,
+        model, optimizer, loss=loss, seed=job.run.seed, inputs=inputs, chunks=stage.chunks, domain=stage.domain
     )
 
 
@@ -212,46 +203,17 @@ def _cupy(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
 
 
 def _nn(job: Job, data: OpenedData, xp: object, stage: Stage) -> Engine:
+    from hpctrain.nn.loss import LOSSES, split_cross_entropy
     from hpctrain.train.engines.nn_engine import NnEngine
 
     optimizer = build_optimizer(job.optimizer, stage.model.named_parameters())
     set_lr_factors(optimizer, job.optimizer.lr_factors, stage.model.named_parameters())
-    loss = _loss(job, data)
-    return NnEngine(
-        stage.model,
-        optimizer,
-        xp,
-        loss=loss,
-        chunks=stage.chunks,
-        domain=stage.domain,
-        classes=stage.classes,
-        label_smoothing=job.training.label_smoothing,
-    )
+    loss = build_loss(_loss_name(job, data), job.training, LOSSES, split_cross_entropy, stage.classes)
+    return NnEngine(stage.model, optimizer, xp, loss=loss, chunks=stage.chunks, domain=stage.domain)
 
 
-def _loss(job: Job, data: OpenedData) -> str:
-    loss = _fitting_loss(job, data)
-    if job.training.label_smoothing and loss != "cross_entropy":
-        raise SettingsError(
-            f"training.label_smoothing={job.training.label_smoothing} only works with class targets, but the "
-            f'loss of this job is "{loss}": omit it'
-        )
-    return loss
-
-
-def _fitting_loss(job: Job, data: OpenedData) -> str:
-    if job.reconstructs:
-        return "reconstruction"
-    if job.draws:
-        return "adversarial"
-    fitting = "mse" if data.train.num_classes is None else "cross_entropy"
-    if job.training.loss not in ("auto", fitting):
-        several = ", or save the label of each sample, as targets.argmax(1) is" if data.train.num_outputs > 1 else ""
-        raise SettingsError(
-            f'training.loss is "{job.training.loss}", but the targets are real numbers, not classes: use '
-            f'"{fitting}"{several}'
-        )
-    return fitting
+def _loss_name(job: Job, data: OpenedData) -> str:
+    return choose_loss("adversarial" if job.draws else job.loss, job.training, data.train)
 
 
 def _missing(package: str, error: ImportError) -> str:

@@ -5,35 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.dropout import Dropout, key_dropout
 from hpctrain.nn.experts import Experts
-from hpctrain.nn.loss import (
-    SplitClasses,
-    adversarial,
-    cross_entropy,
-    mean_squared_error,
-    reconstruction,
-    split_cross_entropy,
-)
+from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.nn.sequential import Sequential
-
-LOSSES: Mapping[str, tuple[Callable[..., tuple[Any, ...]], Sequence[str]]] = {
-    "adversarial": (adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
-    "cross_entropy": (cross_entropy, ("loss", "accuracy")),
-    "mse": (mean_squared_error, ("loss",)),
-    "reconstruction": (reconstruction, ("loss", "reconstruction_error")),
-}
-"""By name: a function from outputs and targets to the summed loss, its gradient and the sums of other metrics; and the
-names of these.
-"""
 
 
 @dataclass
@@ -66,28 +49,21 @@ class NnEngine:
         optimizer: Any,
         xp: Any,
         *,
-        loss: str,
+        loss: Loss,
         chunks: Mapping[int, Module] | None = None,
         domain: DomainPart = WHOLE,
-        classes: SplitClasses | None = None,
-        label_smoothing: float = 0.0,
     ) -> None:
         """`chunks`: if the model is cut, the parts of `model` by their numbers in the whole one.
 
-        `domain`: the part of each batch that the model takes and returns. `classes`: see `models.blocks.Stage`; that
-        and `label_smoothing` are used only for cross-entropy.
+        `domain`: the part of each batch that the model takes and returns.
         """
         self._domain = domain
         self.model = model
         self.optimizer = optimizer
         self._xp = xp
-        self._loss, self._loss_metrics = LOSSES[loss]
+        self._loss = loss
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
-        self.metrics: Sequence[str] = (*self._loss_metrics, *(["dropped_tokens"] if self._experts else []))
-        if classes and loss == "cross_entropy":
-            self._loss = partial(split_cross_entropy, classes=classes)
-        if label_smoothing:
-            self._loss = partial(self._loss, label_smoothing=label_smoothing)
+        self.metrics: Sequence[str] = (*loss.metrics, *(["dropped_tokens"] if self._experts else []))
         self._chunks = chunks or {0: model}
         self._dropouts = Sequential([module for module in model.modules() if isinstance(module, Dropout)])
         model.train()
@@ -107,40 +83,45 @@ class NnEngine:
     def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> NnPass:
         """Dropout and noise are keyed by sample."""
         key_dropout(self._dropouts, batch.epoch, batch.ids[self._domain.samples(len(batch))])
-        outputs, saved = self._chunks[chunk].forward_pass(self._xp.asarray(batch.inputs) if inputs is None else inputs)
+        if inputs is None:
+            inputs = map_arrays(batch.inputs, self._xp.asarray)
+        outputs, saved = self._chunks[chunk].forward_pass(inputs)
         return NnPass(batch, chunk, outputs, saved)
 
     def unobserved(self) -> AbstractContextManager[object]:
         """Does nothing: these layers have no running statistics."""
         return nullcontext()
 
-    def loss(self, its: NnPass) -> Sequence[float]:
+    def loss(self, forward_pass: NnPass) -> Sequence[float]:
         """Also computes its gradient."""
-        targets = its.batch.targets[self._domain.samples(len(its.batch))]
-        loss, its.loss_gradient, *others = self._loss(self._xp, its.outputs, self._xp.asarray(targets))
-        its.loss_gradient *= self._domain.share
-        sums = [metric * self._domain.share for metric in (loss, *others)[: len(self._loss_metrics)]]
+        own = self._domain.samples(len(forward_pass.batch))
+        targets = map_arrays(forward_pass.batch.targets, lambda array: self._xp.asarray(array[own]))
+        loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)
+        forward_pass.loss_gradient *= self._domain.share
+        sums = [metric * self._domain.share for metric in (loss, *others)[: len(self._loss.metrics)]]
         dropped = [sum(layer.dropped for layer in self._experts) / len(self._experts)] if self._experts else []
         return [*sums, *dropped]
 
-    def backward(self, its: NnPass, gradient: Any, is_last: bool = True) -> Any:
+    def backward(self, forward_pass: NnPass, gradient: Any, is_last: bool = True) -> Any:
         """Calls the backward passes of the layers."""
         for layer in self._experts:
-            layer.loss_scale = 0.0 if its.loss_gradient is None else gradient  # a single block has no loss
-        return self._chunks[its.chunk].backward_pass(_of_outputs(its, gradient), its.saved)
+            layer.loss_scale = 0.0 if forward_pass.loss_gradient is None else gradient  # a single block has no loss
+        return self._chunks[forward_pass.chunk].backward_pass(_of_outputs(forward_pass, gradient), forward_pass.saved)
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """Does nothing: these layers need no preparation."""
 
-    def backward_input(self, its: NnPass, gradient: Any) -> Any:
+    def backward_input(self, forward_pass: NnPass, gradient: Any) -> Any:
         """Frees the data that only this half needs."""
-        input_gradient, its.kept = self._chunks[its.chunk].backward_input(_of_outputs(its, gradient), its.saved)
-        its.saved = None
+        input_gradient, forward_pass.kept = self._chunks[forward_pass.chunk].backward_input(
+            _of_outputs(forward_pass, gradient), forward_pass.saved
+        )
+        forward_pass.saved = None
         return input_gradient
 
-    def backward_weight(self, its: NnPass, is_last: bool = True) -> None:
+    def backward_weight(self, forward_pass: NnPass, is_last: bool = True) -> None:
         """For all layers of the chunk."""
-        self._chunks[its.chunk].backward_weight(its.kept)
+        self._chunks[forward_pass.chunk].backward_weight(forward_pass.kept)
 
     def empty(self, shape: tuple[int, ...], dtype: str) -> Any:
         """Allocated on the current device."""
@@ -161,7 +142,9 @@ class NnEngine:
 
     def saved_bytes(self, forward: Callable[[], Any]) -> int:
         """The size of the arrays that layers have saved."""
-        return sum(its.nbytes for its in {id(its): its for its in _arrays_in(forward().saved)}.values())
+        saved = arrays_in(forward().saved, lambda value: hasattr(value, "nbytes"))
+        owners = [array if array.base is None else array.base for array in saved]
+        return sum(owner.nbytes for owner in {id(owner): owner for owner in owners}.values())
 
     def zero_grad(self) -> None:
         """Set the gradients to 0."""
@@ -173,20 +156,9 @@ class NnEngine:
         self.optimizer.step()
 
 
-def _of_outputs(its: NnPass, gradient: Any) -> Any:
+def _of_outputs(forward_pass: NnPass, gradient: Any) -> Any:
     """The gradient with which backward begins: after a loss, `gradient` is its scale."""
-    if its.loss_gradient is None:
+    if forward_pass.loss_gradient is None:
         return gradient
-    its.loss_gradient *= gradient
-    return its.loss_gradient
-
-
-def _arrays_in(saved: Any) -> Iterator[Any]:
-    """The arrays that own the memory of all arrays in this structure."""
-    if isinstance(saved, Mapping):
-        saved = tuple(saved.values())
-    if isinstance(saved, list | tuple):
-        for each in saved:
-            yield from _arrays_in(each)
-    elif hasattr(saved, "nbytes"):
-        yield saved if saved.base is None else saved.base
+    forward_pass.loss_gradient *= gradient
+    return forward_pass.loss_gradient

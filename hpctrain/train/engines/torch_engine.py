@@ -10,110 +10,47 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.models.torch_outputs import check_outputs
-from hpctrain.nn.loss import SplitClasses
+from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_experts import Experts
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
-from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+from hpctrain.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
-
-Loss = Callable[[torch.Tensor, torch.Tensor], tuple[torch.Tensor, ...]]
-"""From outputs and targets to the sum of each metric over the samples, as tensors with one number; the loss is first.
-"""
-
-
-def cross_entropy(
-    outputs: torch.Tensor, targets: torch.Tensor, label_smoothing: float = 0.0
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Summed loss and number of correct predictions, for outputs (n, classes) or (n, positions, classes).
-
-    Targets are int64 class numbers, (n,) or (n, positions).
-    """
-    classes = outputs.shape[-1]
-    positions = targets.numel() // max(len(targets), 1) or 1
-    flat, wanted = outputs.reshape(-1, classes), targets.reshape(-1)
-    summed = torch.nn.functional.cross_entropy(flat, wanted, reduction="sum", label_smoothing=label_smoothing)
-    loss = summed / positions
-    num_right = (flat.detach().argmax(1) == wanted).sum(dtype=torch.float64)
-    return loss, num_right if positions == 1 else num_right / positions
-
-
-def mean_squared_error(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor]:
-    """Sum over samples of the squared error, averaged over the outputs of a sample; no prediction counts as correct.
-
-    Targets are real numbers, (n, outputs), and outputs have as many elements.
-    """
-    return (((outputs.reshape(targets.shape) - targets) ** 2).mean(tuple(range(1, targets.ndim))).sum(),)
-
-
-def reconstruction(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """`hpctrain.nn.loss.reconstruction`, without the gradient."""
-    difference, wanted = outputs.detach().reshape(targets.shape) - targets, targets.norm(dim=1)
-    return *mean_squared_error(outputs, targets), (difference.norm(dim=1) / (wanted + (wanted == 0))).sum()
-
-
-def adversarial(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, ...]:
-    """`hpctrain.nn.loss.adversarial`, without the gradient."""
-    num_classes = (outputs.shape[1] - 3) // 2
-    real, drawn, for_generator = outputs[:, 0], outputs[:, 1], outputs[:, 2]
-    of_real, of_drawn = outputs[:, 3 : 3 + num_classes], outputs[:, 3 + num_classes :]
-    generator_loss = -torch.nn.functional.logsigmoid(for_generator).sum()
-    discriminator_loss = -torch.nn.functional.logsigmoid(torch.cat([real, -drawn])).sum()
-    loss, num_right = cross_entropy(of_real, targets)
-    num_as_asked = (of_drawn.detach().argmax(1) == targets).sum()
-    return loss + discriminator_loss + generator_loss, num_as_asked, num_right, generator_loss.detach()
-
-
-LOSSES: Mapping[str, tuple[Loss, Sequence[str]]] = {
-    "adversarial": (adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
-    "cross_entropy": (cross_entropy, ("loss", "accuracy")),
-    "mse": (mean_squared_error, ("loss",)),
-    "reconstruction": (reconstruction, ("loss", "reconstruction_error")),
-}
-"""Loss functions with the names of their metrics."""
 
 
 class TorchEngine(TorchChunks):
-    """Implements `Engine`."""
+    """Implements `Engine`. Batches are copied to the device of the model."""
 
     def __init__(
         self,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
         *,
-        loss: str,
+        loss: Loss,
         seed: int,
         inputs: torch.dtype = torch.float32,
         chunks: Mapping[int, torch.nn.Module] | None = None,
         domain: DomainPart = WHOLE,
-        classes: SplitClasses | None = None,
-        num_classes: int | None = None,
-        is_own: bool = False,
-        label_smoothing: float = 0.0,
     ) -> None:
         """32-bit real inputs are converted to the dtype `inputs` for the model; its outputs are converted back for the
         loss.
 
         `chunks`: if the model is cut, the parts of `model` by their numbers in the whole one. `domain`: the part of
-        each batch that the model takes and returns. `classes`: see `models.blocks.Stage`; only for cross-entropy.
-        `is_own`: it is a user's own model, whose first outputs are checked; `num_classes`: number of classes, if any.
-        `label_smoothing`: only for cross-entropy.
+        each batch that the model takes and returns.
         """
-        super().__init__(model.train(), chunks or {0: model}, domain)
-        self._inputs = inputs
+        compute = {
+            number: chunk if number else partial(call_with, chunk) for number, chunk in (chunks or {0: model}).items()
+        }
+        super().__init__(model.train(), compute, loss, domain)
         self.optimizer = optimizer
-        self._loss, metrics = LOSSES[loss]
+        self._input_dtype = inputs
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
-        self.metrics: Sequence[str] = (*metrics, *(["dropped_tokens"] if self._experts else []))
-        if classes and loss == "cross_entropy":
-            self._loss = partial(split_cross_entropy, classes=classes, label_smoothing=label_smoothing)
-        elif label_smoothing:
-            self._loss = partial(cross_entropy, label_smoothing=label_smoothing)
+        if self._experts:
+            self.metrics = *self.metrics, "dropped_tokens"
         self._buffers = BufferSnapshot(model)
         self._seed = seed
-        self._unchecked, self._num_classes = is_own, num_classes
 
     @property
     def device(self) -> str:
@@ -141,29 +78,29 @@ class TorchEngine(TorchChunks):
         if self._torch_device.type == "cuda":
             torch.cuda.manual_seed(seed)
 
-    def first_inputs(self, batch: Batch) -> torch.Tensor:
-        """On the device, with the dtype that the layers take."""
-        inputs = self._to_device(batch.inputs)
-        return inputs.to(self._inputs) if inputs.dtype == torch.float32 else inputs
+    def _model_inputs(self, batch: Batch) -> Any:
+        def convert(array: Any) -> torch.Tensor:
+            tensor = self._to_device(array)
+            return tensor.to(self._input_dtype) if tensor.dtype == torch.float32 else tensor
 
-    def loss(self, its: TorchPass) -> Sequence[torch.Tensor]:
-        """Returns tensors: on a GPU, backward starts without waiting for them."""
-        targets = self._to_device(its.batch.targets[self._domain.samples(len(its.batch))])
-        if self._unchecked and len(targets):
-            check_outputs(its.result, targets, self._num_classes)
-            self._unchecked = False
-        outputs = its.result.float() if its.result.itemsize == 2 else its.result
-        its.result, *others = self._loss(outputs, targets)
-        if self._domain.share < 1:
-            its.result, *others = (metric * self._domain.share for metric in (its.result, *others))
-        dropped = [torch.stack([layer.dropped for layer in self._experts]).mean()] if self._experts else []
-        return its.result.detach(), *others, *dropped
+        return map_arrays(batch.inputs, convert)
 
-    def backward(self, its: TorchPass, gradient: torch.Tensor | float, is_last: bool = True) -> torch.Tensor | None:
+    def _loss_arguments(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        outputs = each_tensor(outputs, lambda tensor: tensor.float() if tensor.itemsize == 2 else tensor)
+        return outputs, map_arrays(targets, self._to_device)
+
+    def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
+        """With experts, also their dropped tokens."""
+        sums = super().loss(forward_pass)
+        return [*sums, torch.stack([layer.dropped for layer in self._experts]).mean()] if self._experts else sums
+
+    def backward(
+        self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True
+    ) -> torch.Tensor | None:
         """Uses autograd. After a loss, `gradient` is its scale."""
         for layer in self._experts:
             layer.loss_scale = 0.0 if isinstance(gradient, torch.Tensor) else gradient  # for a single block
-        return super().backward(its, gradient, is_last)
+        return super().backward(forward_pass, gradient, is_last)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -195,9 +132,9 @@ class TorchEngine(TorchChunks):
             kept.pop(parameter.untyped_storage().data_ptr(), None)
         return sum(kept.values())
 
-    def _to_device(self, array: np.ndarray) -> torch.Tensor:
+    def _to_device(self, array: np.ndarray | torch.Tensor) -> torch.Tensor:
         """A copy at an aligned address, because the address can change the last bits of a product."""
-        return torch.from_numpy(array).to(self._torch_device, copy=True)
+        return torch.as_tensor(array).to(self._torch_device, copy=True)
 
     def zero_grad(self) -> None:
         """Delete the gradients."""

@@ -128,7 +128,7 @@ def first_samples(data: OpenedData, num_samples: int, blocks: Blocks | None = No
     held = data.train.held
     ids = np.resize(np.arange(min(len(data.train), num_samples)) if held is None else held, num_samples)
     if held is not None and not len(held):
-        return Batch(*data.train.read(held), held, num_samples, 0, 0).stand_in(num_samples)
+        return Batch(*data.train.read(held), held, num_samples, 0, 0).placeholder(num_samples)
     return Batch(*data.train.read(ids), ids, num_samples, 0, 0)
 
 

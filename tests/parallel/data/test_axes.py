@@ -17,6 +17,8 @@ from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.build import build_nn, build_torch
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
@@ -70,10 +72,12 @@ def make_engine(library: str, seed: int) -> Engine:
     sizes = {"input_shape": (5,), "num_outputs": 3, "seed": seed, "dtype": "float64"}
     if library == "numpy":
         layers = build_nn(model, np, **sizes)
-        return NnEngine(layers, build_optimizer(optimizer, layers.named_parameters()), np, loss="cross_entropy")
+        return NnEngine(
+            layers, build_optimizer(optimizer, layers.named_parameters()), np, loss=nn_loss.LOSSES["cross_entropy"]
+        )
     module = build_torch(model, **sizes)
     stepper = build_torch_optimizer(optimizer, module.parameters())
-    return TorchEngine(module, stepper, loss="cross_entropy", seed=seed)
+    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=seed)
 
 
 def weights_of(engine: Engine) -> dict[str, np.ndarray]:

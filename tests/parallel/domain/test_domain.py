@@ -24,6 +24,8 @@ from hpctrain.job.settings import Model, Optimizer, Parallel
 from hpctrain.launch.world import World
 from hpctrain.layout.blocks import block
 from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
@@ -68,12 +70,14 @@ def make_engine(library: str, model: Model, axes: Any = None) -> Any:
         blocks = torch_blocks(model, **sizes)
         stage = blocks.build()
         torch_optimizer = build_torch_optimizer(settings, stage.model.parameters())
-        return TorchEngine(stage.model, torch_optimizer, loss=loss, seed=3, domain=stage.domain), blocks
+        return TorchEngine(
+            stage.model, torch_optimizer, loss=torch_loss.LOSSES[loss], seed=3, domain=stage.domain
+        ), blocks
     xp = import_module(library)
     blocks = nn_blocks(model, xp, **sizes)
     stage = blocks.build()
     optimizer = build_optimizer(settings, stage.model.named_parameters())
-    return NnEngine(stage.model, optimizer, xp, loss=loss, domain=stage.domain), blocks
+    return NnEngine(stage.model, optimizer, xp, loss=nn_loss.LOSSES[loss], domain=stage.domain), blocks
 
 
 def batch_of(step: int, number: int) -> Batch:

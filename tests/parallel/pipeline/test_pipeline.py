@@ -19,6 +19,8 @@ from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as even_blocks
 from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan, schedule_of
@@ -53,9 +55,9 @@ def make_engine(library: str, placement: Placement, stage: int, model: Model, dt
     own = blocks.build({chunk: ranges[chunk] for chunk in placement.chunks_of(stage)} if num_chunks > 1 else None)
     if xp:
         stepper = build_optimizer(optimizer, own.model.named_parameters())
-        return NnEngine(own.model, stepper, xp, loss="cross_entropy", chunks=own.chunks)
+        return NnEngine(own.model, stepper, xp, loss=nn_loss.LOSSES["cross_entropy"], chunks=own.chunks)
     stepper = build_torch_optimizer(optimizer, own.model.parameters())
-    return TorchEngine(own.model, stepper, loss="cross_entropy", seed=3, chunks=own.chunks)
+    return TorchEngine(own.model, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=3, chunks=own.chunks)
 
 
 def train(

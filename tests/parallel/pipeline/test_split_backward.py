@@ -13,6 +13,8 @@ from hpctrain import Group
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn, build_torch
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
@@ -31,9 +33,13 @@ def make_engine(library: str, kind: str) -> Engine:
     sizes: dict[str, Any] = {"input_shape": shape, "num_outputs": 5, "seed": 0, "dtype": "float64"}
     if library == "numpy":
         layers = build_nn(settings, np, **sizes)
-        return NnEngine(layers, build_optimizer(SGD, layers.named_parameters()), np, loss="cross_entropy")
+        return NnEngine(
+            layers, build_optimizer(SGD, layers.named_parameters()), np, loss=nn_loss.LOSSES["cross_entropy"]
+        )
     module = build_torch(settings, **sizes)
-    return TorchEngine(module, build_torch_optimizer(SGD, module.parameters()), loss="cross_entropy", seed=0)
+    return TorchEngine(
+        module, build_torch_optimizer(SGD, module.parameters()), loss=torch_loss.LOSSES["cross_entropy"], seed=0
+    )
 
 
 def draw_batch(kind: str, step: int, rank: int, number: int) -> Batch:
@@ -90,7 +96,9 @@ def test_the_smallest_weights_get_the_gradients_of_all_passes(apart: Group) -> N
     for shard in ("none", "gradients"):
         torch.manual_seed(0)
         module = torch.nn.Sequential(torch.nn.Linear(6, 6, bias=False), torch.nn.Linear(6, 5, bias=False)).double()
-        engine = TorchEngine(module, torch.optim.SGD(module.parameters()), loss="cross_entropy", seed=0)
+        engine = TorchEngine(
+            module, torch.optim.SGD(module.parameters()), loss=torch_loss.LOSSES["cross_entropy"], seed=0
+        )
         options = {"shard": shard, "read_gradients": False, "accumulate_batches": NUM_PASSES}
         hpctrain.distribute(module, engine.optimizer, group=apart, **options)
         engine.prepare_backward(NUM_PASSES, in_halves=True)

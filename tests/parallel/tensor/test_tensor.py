@@ -24,19 +24,24 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_parallel
+from hpctrain.job.sections.training import Training
 from hpctrain.job.settings import Model, Optimizer, Parallel
 from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as blocks_of
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Part
 from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.model_parallel import tensor_axis
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.tensor.gradients import TensorGradients
+from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.trainable import Bucket
+from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
@@ -93,20 +98,21 @@ def train(
     if model not in SHAPES:
         sizes["num_outputs"] = TOKENS
     optimizer = Optimizer(name="momentum", lr=0.1)
+    training = Training(label_smoothing=SMOOTHING.get(model, 0.0))
     engine: Any
     if library == "torch":
         blocks = torch_blocks({**MODELS, **GROUPED}[model], **sizes, dtype="float64", axis=axis)
         own = blocks.build(chunks_of(settings, mesh, group.rank, len(blocks.names)))
         stepper = build_torch_optimizer(optimizer, own.model.parameters())
-        how: dict[str, Any] = {"loss": "cross_entropy", "label_smoothing": SMOOTHING.get(model, 0.0)}
-        engine = TorchEngine(own.model, stepper, seed=3, chunks=own.chunks, classes=own.classes, **how)
+        loss = build_loss("cross_entropy", training, torch_loss.LOSSES, split_cross_entropy, own.classes)
+        engine = TorchEngine(own.model, stepper, loss=loss, seed=3, chunks=own.chunks)
     else:
         xp = import_module(library)
         blocks = nn_blocks({**MODELS, **GROUPED}[model], xp, **sizes, dtype="float64", axis=axis)
         own = blocks.build(chunks_of(settings, mesh, group.rank, len(blocks.names)))
         stepper = build_optimizer(optimizer, own.model.named_parameters())
-        how = {"loss": "cross_entropy", "label_smoothing": SMOOTHING.get(model, 0.0)}
-        engine = NnEngine(own.model, stepper, xp, chunks=own.chunks, classes=own.classes, **how)
+        loss = build_loss("cross_entropy", training, nn_loss.LOSSES, nn_loss.split_cross_entropy, own.classes)
+        engine = NnEngine(own.model, stepper, xp, loss=loss, chunks=own.chunks)
     plan = Plan.build(group, engine.model, engine.optimizer, settings, axes=axes, parts=blocks.parts, bucket_bytes=2000)
     distribution = Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
     if plan.splits_backward:

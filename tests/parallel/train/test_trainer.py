@@ -21,7 +21,7 @@ from hpctrain.errors import DataError, NonFiniteLossError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
-from hpctrain.nn.loss import cross_entropy
+from hpctrain.nn.loss import LOSSES, Loss, cross_entropy
 from hpctrain.parallel.state import WholeState
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir
@@ -86,7 +86,7 @@ def test_a_loss_may_have_other_metrics(
     def with_class(xp: Any, logits: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
         return *cross_entropy(xp, logits, targets), float(targets.sum())
 
-    monkeypatch.setitem(nn_engine.LOSSES, "cross_entropy", (with_class, ("loss", "accuracy", "class")))
+    monkeypatch.setitem(LOSSES, "cross_entropy", Loss(with_class, ("loss", "accuracy", "class")))
     trainer, records = run(world, repository, tmp_path, "training.accumulate=2")
     classes = trainer.data.test.read(np.arange(len(trainer.data.test)))[1]
     (evaluation,) = records.evaluations

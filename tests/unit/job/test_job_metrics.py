@@ -4,7 +4,7 @@ import pytest
 
 from hpctrain.job.load import load_job
 from hpctrain.job.metrics import METRICS, metrics_of
-from hpctrain.train.engines.nn_engine import LOSSES
+from hpctrain.nn.loss import LOSSES
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from hpctrain.train.engines.nn_engine import LOSSES
     ],
 )
 def test_a_job_has_the_metrics_of_its_loss(setting: str, loss: str) -> None:
-    assert {*metrics_of(load_job(None, [setting]))} == {*LOSSES[loss][1]}
+    assert {*metrics_of(load_job(None, [setting]))} == {*LOSSES[loss].metrics}
 
 
 def test_text_has_a_perplexity_unless_labels_are_smoothed() -> None:

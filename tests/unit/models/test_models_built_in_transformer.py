@@ -15,8 +15,8 @@ from hpctrain.models.build import build_nn, build_torch
 from hpctrain.nn import torch_dropout
 from hpctrain.nn.dropout import key_dropout
 from hpctrain.nn.loss import cross_entropy
+from hpctrain.nn.torch_loss import cross_entropy as torch_cross_entropy
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
-from hpctrain.train.engines.torch_engine import cross_entropy as torch_cross_entropy
 
 SMALL = Model(kind="transformer", layers=2, width=12, heads=3)
 TIED = SMALL.model_copy(update={"tied": True})

@@ -30,6 +30,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Checkpoint, Model, Optimizer
 from hpctrain.layout.blocks import block, blocks
 from hpctrain.models.build import nn_blocks
+from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan, schedule_of
@@ -116,7 +117,7 @@ def make(
         chunks = {chunk: ranges[chunk] for chunk in placement.chunks_of(stage)}
     own = whole.build(chunks)
     optimizer = build_optimizer(Optimizer(name="adam"), own.model.named_parameters())
-    engine = NnEngine(own.model, optimizer, np, loss="cross_entropy", chunks=own.chunks)
+    engine = NnEngine(own.model, optimizer, np, loss=nn_loss.LOSSES["cross_entropy"], chunks=own.chunks)
     plan = Plan.build(group, engine.model, optimizer, settings, micro_batches=micro_batches)
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)

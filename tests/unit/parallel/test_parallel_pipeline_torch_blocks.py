@@ -13,6 +13,7 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
+from hpctrain.nn import torch_loss
 from hpctrain.nn.blocks import Stage
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
@@ -48,7 +49,7 @@ def make(module: torch.nn.Module) -> torch.nn.Module:
 
 def engine_of(stage: Stage) -> TorchEngine:
     optimizer = torch.optim.SGD(stage.model.parameters(), lr=0.1)
-    return TorchEngine(stage.model, optimizer, loss="cross_entropy", seed=0, chunks=stage.chunks)
+    return TorchEngine(stage.model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], seed=0, chunks=stage.chunks)
 
 
 def train(stages: list[Stage]) -> tuple[float, dict[str, np.ndarray]]:

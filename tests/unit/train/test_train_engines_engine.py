@@ -10,6 +10,8 @@ import pytest
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn, build_torch
+from hpctrain.nn import loss as nn_loss
+from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 from hpctrain.train.engines.engine import Engine
@@ -28,12 +30,14 @@ def make_engine(library: str, kind: str) -> Engine:
     optimizer = Optimizer(name="sgd")
     if library == "numpy":
         layers = build_nn(MODELS[kind], np, **sizes)
-        return NnEngine(layers, build_optimizer(optimizer, layers.named_parameters()), np, loss="cross_entropy")
+        return NnEngine(
+            layers, build_optimizer(optimizer, layers.named_parameters()), np, loss=nn_loss.LOSSES["cross_entropy"]
+        )
     module = build_torch(MODELS[kind], **sizes)
     if library == "torch, activations computed again":
         recompute_activations(module)
     stepper = build_torch_optimizer(optimizer, module.parameters())
-    return TorchEngine(module, stepper, loss="cross_entropy", seed=1)
+    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=1)
 
 
 def micro_batches(kind: str, number: int) -> list[Batch]:

@@ -16,6 +16,7 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn
+from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.adapters.nn_state import NnState
 from hpctrain.parallel.state import shards
@@ -24,7 +25,12 @@ from hpctrain.train.engines.nn_engine import NnEngine
 
 def make(xp: Any, dropout: float = 0.0) -> NnEngine:
     model = build_nn(Model(kind="mlp", dropout=dropout), xp, input_shape=(8,), num_outputs=3, seed=0, dtype="float32")
-    return NnEngine(model, build_optimizer(Optimizer(name="adam"), model.named_parameters()), xp, loss="cross_entropy")
+    return NnEngine(
+        model,
+        build_optimizer(Optimizer(name="adam"), model.named_parameters()),
+        xp,
+        loss=nn_loss.LOSSES["cross_entropy"],
+    )
 
 
 def batch(seed: int) -> Batch:

@@ -1,0 +1,99 @@
+"""The forward and backward passes of one step: the same for jobs and `forward_backward`, on any mesh, in any library.
+
+Ranks may have different numbers of samples, or none. So losses and metrics are sums over samples, which add up exactly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from math import nan
+
+import numpy as np
+
+from hpctrain.data.batch import Batch
+from hpctrain.parallel.distribution import Distribution
+from hpctrain.parallel.pipeline.executor import Chunks, Executor
+from hpctrain.parallel.plan import Plan
+from hpctrain.schedules.instructions import Instruction
+
+Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
+"""Yields the instructions of a schedule, each of which is executed before the next one is taken."""
+
+
+class Step:
+    """This rank's passes for one global batch. All ranks that step together create one, and make the same call."""
+
+    def __init__(self, model: Chunks, plan: Plan, batch: Batch, num_micro_batches: int | None = None) -> None:
+        """`batch` is this rank's part. Only `evaluate` takes another number of micro-batches than that of the plan."""
+        self._plan, self._names = plan, model.metrics
+        if num_micro_batches is None:
+            num_micro_batches = plan.accumulation.num_micro_batches
+        self._micro_batches = batch.split(num_micro_batches)
+        # Gradients are averaged over ranks: with this factor, the mean over ranks is the mean over samples.
+        scale = plan.precision.loss_scale * plan.accumulation.loss_scale / max(batch.global_size, 1)
+        self._executor = Executor(model, plan, self._micro_batches, scale)
+
+    def compute_gradients(self, distribution: Distribution, timed: Timed = iter) -> None:
+        """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
+        self._executor.run(timed(self._plan.schedule), distribution.reduce)
+        distribution.skip_passes(sum(not len(batch) for batch in self._micro_batches))
+
+    def evaluate(self) -> None:
+        """Compute only the metrics."""
+        self._executor.run(self._plan.forward_only(len(self._micro_batches)))
+
+    def cancel(self) -> None:
+        """After an exception on this stage: see `Executor.cancel`."""
+        self._executor.cancel()
+
+    def metrics(self) -> dict[int, list[float]]:
+        """The sum of each metric for each micro-batch whose loss this rank has, by number. Waits for the device."""
+        return {number: [*map(float, sums)] for number, sums in self._executor.metrics.items()}
+
+    def sums(self) -> MetricSums:
+        """This rank's share of the sums of the global batch: in a sum over all ranks each sample counts once."""
+        axes = self._plan.axes
+        totals, num_samples = [0.0] * len(self._names), 0
+        if not axes["tensor"].rank:  # the other ranks have computed the same samples
+            for number, sums in self.metrics().items():
+                totals = [total + more for total, more in zip(totals, sums, strict=True)]
+                num_samples += len(self._micro_batches[number])
+        # Ranks that divide samples each have a part of their metrics, and the first one counts them.
+        return MetricSums(dict(zip(self._names, totals, strict=True)), 0 if axes["domain"].rank else num_samples)
+
+
+@dataclass(frozen=True)
+class MetricSums:
+    """Sums over samples, which are added over micro-batches, steps and ranks.
+
+    Attributes:
+        metrics: the sum of each metric by its name: "loss" is the training loss, "accuracy" counts correct predictions.
+            A sample with several predictions counts with their mean.
+        samples: number of samples.
+    """
+
+    metrics: Mapping[str, float]
+    samples: int
+
+    @classmethod
+    def zero(cls, names: Sequence[str]) -> MetricSums:
+        """Sums over no samples."""
+        return cls(dict.fromkeys(names, 0.0), 0)
+
+    def __add__(self, other: MetricSums) -> MetricSums:
+        added = {name: total + other.metrics[name] for name, total in self.metrics.items()}
+        return MetricSums(added, self.samples + other.samples)
+
+    def means(self) -> dict[str, float]:
+        """The mean of each metric over samples; nan if there are none."""
+        return {name: total / self.samples if self.samples else nan for name, total in self.metrics.items()}
+
+    def array(self) -> np.ndarray:
+        """The metrics and the number of samples as float64, (metrics + 1,), for sums over ranks."""
+        return np.array([*self.metrics.values(), self.samples], np.float64)
+
+    def with_totals(self, array: np.ndarray) -> MetricSums:
+        """The same metrics with the numbers of `array`, (metrics + 1,) float64, in the form of `self.array`."""
+        *totals, samples = array.tolist()
+        return MetricSums(dict(zip(self.metrics, totals, strict=True)), int(samples))
