@@ -8,29 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import isfinite
-from typing import TYPE_CHECKING, Any
-from zlib import crc32
+from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.library import dtype_name, gpu_arrays_of
-from hpctrain.collectives.agreement import fingerprint
+from hpctrain.collectives.agreement import are_equal, fingerprint, moments
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named, ranks_by_text
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.optim.optimizer import Optimizer
+from hpctrain.optim.options import OptionsChecksum, as_text, describe_options
 from hpctrain.parallel.memory import is_torch
-
-if TYPE_CHECKING:
-    from hpctrain.parallel.plan import Plan
-    from hpctrain.parallel.trainable import Trainable
+from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.trainable import NUM_AGREEMENT_NOTES, Trainable
 
 Description = Mapping[tuple[str, str], str]
 """By subject and property, the text after "is": ("head.weight", "shape") has "(10, 64)"."""
 
 Fact = tuple[tuple[str, str], str]
 
-_ROUNDING = 1e-14  # relative rounding error of the products; a real difference is more than 1 / (2**32 ranks)
 _DRIFT = 1e-10  # square of the relative difference of weights that different processors may have computed
 _MOST_SAMPLES = 1024
 _MOST_SIDES = 8
@@ -93,17 +90,13 @@ def sides(descriptions: Mapping[int, Description]) -> str:
 class OptionAgreement:
     """Checks that ranks that step together are in the same step, with the same options, such as learning rates.
 
-    Each rank adds three numbers to the notes that are summed in every average anyway: 1, h and h h, where h is a 16-bit
-    hash of the options. Their sums over ranks are n, sum(h) and sum(h h); n sum(h h) equals sum(h)^2 if and only if all
-    h are the same. One difference in 65536 is missed, until the next change. Two more numbers check the number of the
-    average: if a rank skips a backward pass, its next one would be combined with the previous one of the others. The
-    last two do the same for a sum over weights, because a loop may change these between steps.
-
-    Attributes:
-        num_notes: how many numbers are added, at the end of the notes.
+    Each rank adds to the notes that are summed in every average anyway: 1, and the `moments` of three numbers. The
+    first is the checksum of the options. The second is the number of the average: if a rank skips a backward pass, its
+    next one would be combined with the previous one of the others. The third is a sum over weights, because a loop may
+    change these between steps.
     """
 
-    num_notes = 7
+    num_notes = NUM_AGREEMENT_NOTES
 
     def __init__(
         self, optimizers: Sequence[Any], plan: Plan, trainable: Trainable, num_steps: Callable[[], int]
@@ -123,8 +116,7 @@ class OptionAgreement:
         ]
         self._sample = "", 0.0  # the name of some weights, and their sum
         self._num_averages = 0
-        self._seen: list[Any] = []
-        self._notes: tuple[float, float, float]
+        self._options = OptionsChecksum()
 
     def sample_weights(self) -> None:
         """Add up some weights, of each parameter in turn. Called before each step: the loop may have changed them."""
@@ -136,55 +128,39 @@ class OptionAgreement:
             self._sample = self._names[name], total if isfinite(total) else 0.0
 
     def notes(self, has_batch: bool = True) -> tuple[float, ...]:
-        """Numbers that this rank adds to the next average; zeros if it has no batch.
-
-        Options that are tensors are omitted, because reading one from a GPU takes as long as a step.
-        """
+        """The `num_notes` numbers that this rank adds to the next average; zeros if it has no batch."""
         self._num_averages += 1
         if not has_batch:
             return (0.0,) * self.num_notes
-        now = [value for optimizer in self._optimizers for _, value in options(optimizer) if not hasattr(value, "item")]
-        if now != self._seen:
-            self._seen = now
-            number = float(crc32(in_words(now).encode()) & 0xFFFF)
-            self._notes = 1.0, number, number * number
         place = float(_AVERAGES * self._num_steps() + self._num_averages & 0xFFFF)
         _, total = self._sample
-        return *self._notes, place, place * place, total, total * total
+        return 1, *moments(self._options.of(self._optimizers)), *moments(place), *moments(total)
 
     def check(self, total: np.ndarray) -> None:
-        """Raise ModelError, on all of these ranks, if `total`, the sum of their notes, shows that they differ.
-
-        It is (num_notes,) float64.
-        """
-        ranks, numbers, squares, places, their_squares, sums, squares_of_sums = total.tolist()
-        if not _are_alike(ranks, places, their_squares):  # other ranks may not be available for details
+        """Raise ModelError, on all of these ranks, if `total`, the sum of their notes, shows that they differ."""
+        num_ranks, (options, places, weights) = float(total[0]), total[1:].reshape(3, 2).tolist()
+        if not are_equal(num_ranks, places):  # other ranks may not be available for details
             raise ModelError(
                 "ranks have made different numbers of backward passes for a step, but each pass averages "
                 "gradients: if some ranks have no samples for a pass, use distribute(..., read_gradients=False, "
                 "accumulate_batches=...); if they have different numbers of batches, use hpctrain.uneven(model)"
             )
-        if not _are_alike(ranks, sums, squares_of_sums, _DRIFT):
+        if not are_equal(num_ranks, weights, _DRIFT):
             raise ModelError(
                 f'ranks have different weights "{self._sample[0]}": if the loop changes weights, make the same change '
                 "on all ranks. If only one rank knows the new values, send them first: world.broadcast(tensor)"
             )
-        if _are_alike(ranks, numbers, squares):
+        if are_equal(num_ranks, options):
             return
         own = {
-            (f"{name} of optimizer {number}" if number else name, "value"): in_words(value)
+            (f"{name} of optimizer {number}" if number else name, "value"): value
             for number, optimizer in enumerate(self._optimizers)
-            for name, value in options(optimizer)
+            for name, value in describe_options(optimizer)
         }
         raise ModelError(
             f"options of the optimizer differ between ranks: {sides(self._gather(own))}. If a scheduler uses "
             'the loss, pass the mean over all ranks: world.all_reduce(loss.detach().clone(), "mean")'
         )
-
-
-def _are_alike(ranks: float, numbers: float, squares: float, tolerance: float = _ROUNDING) -> bool:
-    """Whether this many ranks have the same number, given the sums of the numbers and of their squares."""
-    return abs(ranks * squares - numbers * numbers) <= tolerance * numbers * numbers
 
 
 def describe(model: Any, optimizers: Sequence[Any]) -> Description:
@@ -194,7 +170,7 @@ def describe(model: Any, optimizers: Sequence[Any]) -> Description:
     supports, and for an optimizer of parameters that do not belong to the model.
     """
     if is_torch(model):
-        from hpctrain.parallel.adapters.torch_parameters import check_optimizer, describe_module
+        from hpctrain.parallel.adapters.torch_checks import check_optimizer, describe_module
 
         found = [*describe_module(model)]
     elif hasattr(model, "named_parameters") and hasattr(model, "after_backward"):
@@ -211,7 +187,7 @@ def describe(model: Any, optimizers: Sequence[Any]) -> Description:
 
 def describe_settings(settings: Mapping[str, Any]) -> Description:
     """Other arguments of `distribute`."""
-    return {(name, "value"): in_words(value) for name, value in settings.items()}
+    return {(name, "value"): as_text(value) for name, value in settings.items()}
 
 
 def _describe_layers(model: Any) -> Iterator[Fact]:
@@ -232,8 +208,8 @@ def _check_optimizer(optimizer: Any) -> None:
 def _describe_optimizer(optimizer: Any, title: str, names: Mapping[int, str]) -> Iterator[Fact]:
     """`names` are those of the model's parameters, by identity."""
     yield (title, "class"), type(optimizer).__qualname__
-    for option, value in options(optimizer):
-        yield (f"{option} of {title}", "value"), in_words(value)
+    for option, value in describe_options(optimizer):
+        yield (f"{option} of {title}", "value"), value
     for number, parameters in enumerate(_groups(optimizer)):
         for parameter in parameters:
             if id(parameter) not in names:
@@ -250,30 +226,3 @@ def _groups(optimizer: Any) -> list[list[Any]]:
     if isinstance(optimizer, Optimizer):
         return [[parameter for _, parameter in optimizer.parameters]]
     return [group["params"] for group in optimizer.param_groups]
-
-
-def options(optimizer: Any) -> Iterator[tuple[str, Any]]:
-    """The options of an optimizer that the user may set, also during training: names and values.
-
-    If there are several parameter groups, names end with "in group 1" and so on.
-    """
-    groups = option_groups(optimizer)
-    for number, group in enumerate(groups):
-        where = f" in group {number}" if len(groups) > 1 else ""
-        yield from ((name + where, value) for name, value in group.items())
-
-
-def option_groups(optimizer: Any) -> list[dict[str, Any]]:
-    """The same for each group of its parameters; an optimizer of `hpctrain.optim` has only one."""
-    if hasattr(optimizer, "param_groups"):
-        return [{name: value for name, value in group.items() if name != "params"} for group in optimizer.param_groups]
-    return [{name: value for name, value in vars(optimizer).items() if isinstance(value, float)}]
-
-
-def in_words(value: Any) -> str:
-    """A value as text, the same on all ranks if the value is; for other objects, their type."""
-    if isinstance(value, (list, tuple)):
-        return f"({', '.join(map(in_words, value))})"
-    if (hasattr(value, "item") and value.size in (1, ())) or (hasattr(value, "numel") and value.numel() == 1):
-        value = value.item()  # a number of NumPy or torch
-    return repr(value) if value is None or isinstance(value, (bool, int, float, str)) else type(value).__qualname__

@@ -18,6 +18,9 @@ Places = Sequence[tuple[int, Sequence[int]]]
 Notes = np.ndarray
 """1-D float64 numbers that a rank sends with its gradients; every rank gets their sums over ranks."""
 
+NUM_AGREEMENT_NOTES = 7
+"""The last notes are those with which ranks check that they step together; the others are about the model."""
+
 
 @dataclass(frozen=True)
 class Bucket:

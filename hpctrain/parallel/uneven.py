@@ -23,7 +23,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_log import NO_BATCH
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.agreement import option_groups
+from hpctrain.optim.options import option_groups, set_option_groups
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.step_hooks import record_phase
@@ -184,7 +184,7 @@ class UnevenSteps:
             group.broadcast(bucket.gradient_buffer, first)
         options = group.comm.gather_objects(option_groups(optimizer) if group.rank == first else [])[first]
         if not self.has_batch:
-            _set_options(optimizer, options)
+            set_option_groups(optimizer, options)
 
     def take_part(self) -> None:
         """This rank has no more batches: make steps without one as long as other ranks have some. All ranks."""
@@ -212,8 +212,3 @@ class UnevenSteps:
     def close(self) -> None:
         """Release the communicator. All ranks."""
         self._comm.close()
-
-
-def _set_options(optimizer: Any, options: Sequence[dict[str, Any]]) -> None:
-    for group, its in zip(getattr(optimizer, "param_groups", [vars(optimizer)]), options, strict=True):
-        group.update(its)

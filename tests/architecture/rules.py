@@ -57,7 +57,7 @@ MAY_IMPORT = {
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "train"}
-MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "checkpoint", "resilience", "launch"}
+MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.

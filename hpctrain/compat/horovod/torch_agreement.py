@@ -13,11 +13,13 @@ from zlib import crc32
 
 import torch
 
+from hpctrain.collectives.agreement import are_equal, moments
 from hpctrain.compat.horovod.negotiation import Announcement, Operation
 from hpctrain.compat.horovod.process_sets import ProcessSet
 from hpctrain.compat.horovod.reduce_op import ReduceOp
 from hpctrain.compat.horovod.torch_allreduce import allreduce_async_
 from hpctrain.compat.horovod.torch_handles import Handle, host_array, synchronize
+from hpctrain.optim.options import OptionsChecksum
 
 _NUM_SAMPLES = 16  # weights of each parameter
 
@@ -28,28 +30,30 @@ class OptimizerAgreement:
     def __init__(self, process_set: ProcessSet) -> None:
         self._process_set = process_set
         self._has_stepped = False
+        self._options = OptionsChecksum()
         self._handles: list[Handle] = []  # in progress
 
     def begin(self, optimizer: torch.optim.Optimizer, names: Mapping[torch.Tensor, str]) -> None:
         """Start it, unless it is in progress. `names` are those of the parameters.
 
-        Learning rates count from the second step: until then a script may copy those of one rank.
+        Options count from the second step: until then a script may copy those of one rank.
         """
         if self._handles:
             return
         first = next(iter(names.values()))
         states = [state for parameter in names if (state := optimizer.state.get(parameter))]
-        words = "no state"
+        description = "no state"
         if states:
-            words = f"state of {len(states)} parameters: {', '.join(sorted(set().union(*states)))}"
+            description = f"state of {len(states)} parameters: {', '.join(sorted(set().union(*states)))}"
         if self._has_stepped:
-            words += f", lr={', '.join(str(float(group['lr'])) for group in optimizer.param_groups if 'lr' in group)}"
-        said = Announcement(f"optimizer.{first} (see broadcast_optimizer_state)", "barrier", words)
+            rates = ", ".join(str(float(group["lr"])) for group in optimizer.param_groups if "lr" in group)
+            description += f", lr={rates} (checksum of all options: {self._options.of([optimizer])})"
+        said = Announcement(f"optimizer.{first} (see broadcast_optimizer_state)", "barrier", description)
         self._handles.append(Handle(self._process_set, Operation(said), lambda _: None))
         if not self._has_stepped:
             few = (host_array(parameter.detach().reshape(-1)[:_NUM_SAMPLES].clone()) for parameter in names)
             number = crc32(b"".join(array.tobytes() for array in few)) & 0xFFFF
-            sums = torch.tensor([1, number, number * number])
+            sums = torch.tensor([1, *moments(number)])
             handle = allreduce_async_(sums, None, f"weights.{first}", ReduceOp.Sum, process_set=self._process_set)
             self._handles.append(handle.then(partial(_warn, self._process_set)))
 
@@ -61,12 +65,9 @@ class OptimizerAgreement:
 
 
 def _warn(process_set: ProcessSet, sums: torch.Tensor) -> None:
-    """All numbers are the same if and only if n times the sum of their squares is the square of their sum.
-
-    Not a method: names of operations would be in use until Python collects cycles.
-    """
-    num_ranks, total, squares = sums.tolist()
-    if num_ranks * squares != total * total and process_set.rank() == 0:
+    """Not a method: names of operations would be in use until Python collects cycles."""
+    num_ranks, *checksums = sums.tolist()
+    if not are_equal(num_ranks, checksums) and process_set.rank() == 0:
         warnings.warn(
             "DistributedOptimizer: ranks start with different weights, and will keep them different: call "
             "hvd.broadcast_parameters(model.state_dict(), root_rank=0) before the first step",

@@ -20,8 +20,7 @@ def trainable_of(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callab
     something else on several ranks.
     """
     if is_torch(model):
-        from hpctrain.parallel.adapters.torch_gradients import check_torch_version
-        from hpctrain.parallel.adapters.torch_parameters import refuse_token_counts
+        from hpctrain.parallel.adapters.torch_checks import check_torch_version, refuse_token_counts
         from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 
         check_torch_version(warn if plan.world.rank == 0 else lambda _: None)

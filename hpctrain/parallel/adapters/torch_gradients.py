@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from sys import getrefcount
 from typing import Any, Protocol
 
 import torch
 
-from hpctrain.errors import EnvironmentProblem, ModelError
+from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_gradient_errors import CHANGED, OTHER_DTYPE, OVERWRITTEN
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.parallel.adapters.torch_temporary_gradients import (
@@ -20,21 +20,6 @@ from hpctrain.parallel.adapters.torch_temporary_gradients import (
 )
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
-
-
-def check_torch_version(warn: Callable[[str], None]) -> None:
-    """Report a torch that is older than setup.py allows, as that of a cluster's module may be: pip never saw it.
-
-    Raises EnvironmentProblem if it cannot train at all.
-    """
-    remedy = 'load a module with 2.10 or newer, or pip install "torch>=2.10"'
-    if not hasattr(torch._C, "_storage_Use_Count"):  # CPU builds before 2.8
-        raise EnvironmentProblem(f"torch {torch.__version__} is too old: {remedy}")
-    if torch.__version__ < "2.10.0a0":
-        warn(
-            f"torch {torch.__version__} loses the hooks of weights that an autograd.Function saves inside "
-            f"torch.utils.checkpoint, so gradients of such models can be wrong: {remedy}"
-        )
 
 
 class Gradients(Protocol):

@@ -542,6 +542,27 @@ def test_the_optimizers_state_of_one_rank() -> None:
 
 
 @pytest.mark.mpi(min_size=2)
+def test_optimizers_with_another_weight_decay_are_refused() -> None:
+    """A scheduler that only one rank has is not."""
+    model = layers()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    if hvd.rank() == 0:
+        torch.optim.lr_scheduler.StepLR(optimizer, 10)
+    optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
+
+    def step() -> None:
+        optimizer.zero_grad()
+        loss_of(model, hvd.rank(), 0).backward()
+        optimizer.step()
+
+    step()
+    step()
+    optimizer.param_groups[0]["weight_decay"] = 0.1 if hvd.rank() else 0
+    with pytest.raises(hvd.HorovodInternalError, match=r"rank 0: no state, lr=0.1 \(checksum of all options: \d+\); "):
+        step()
+
+
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{"momentum": 0.9}, {}], ids=["momentum", "learning rate"])
 def test_optimizers_that_one_rank_has_loaded(options: dict[str, float]) -> None:
     """From a checkpoint. The others would change the same weights differently; then they go on."""
@@ -556,7 +577,7 @@ def test_optimizers_that_one_rank_has_loaded(options: dict[str, float]) -> None:
     found = (
         "state of 4 parameters: momentum_buffer; ranks? 1.*: no state"
         if options
-        else "no state, lr=0.1; ranks? 1.*: .*=0.2"
+        else "no state, lr=0.1 .*; ranks? 1.*: .*=0.2"
     )
 
     def step() -> None:

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.torch_parameters import check_optimizer
+from hpctrain.parallel.adapters.torch_checks import check_optimizer
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.tracing.torch_deferred_init import deferred_init, materialize, stand_in, why_whole
 

@@ -18,8 +18,8 @@ import numpy as np
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
 from hpctrain.optim.optimizer import Optimizer
+from hpctrain.optim.options import option_groups
 from hpctrain.parallel.adapters.nn_state import NnOptimizerState
-from hpctrain.parallel.agreement import option_groups
 from hpctrain.parallel.data.parameter_server.shards import ServerShard
 from hpctrain.parallel.memory import StateMemory
 from hpctrain.parallel.state import Segment, StateSource

@@ -22,7 +22,6 @@ from hpctrain.comm.communicator import Request, wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import CompletedRequest
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
 from hpctrain.parallel.data.parameter_server.shard_optimizer import shard_optimizer
 from hpctrain.parallel.data.parameter_server.shards import (
@@ -37,7 +36,7 @@ from hpctrain.parallel.data.parameter_server.worker import PushCodec
 from hpctrain.parallel.data.weight_sync.replicated import OneModel
 from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights
 from hpctrain.parallel.state import Segment, StateSource
-from hpctrain.parallel.trainable import Bucket, Notes, Places
+from hpctrain.parallel.trainable import NUM_AGREEMENT_NOTES, Bucket, Notes, Places
 
 
 class GradientsToServers(PushCodec, PrivateGradientBuffers):
@@ -52,7 +51,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
     def finish(self, notes: Notes) -> None:
         """Notes on the model come only from workers; those on options from all ranks."""
         if self._group.rank not in self._servers.workers:
-            notes[: -OptionAgreement.num_notes] = 0
+            notes[:-NUM_AGREEMENT_NOTES] = 0
         self._group.all_reduce(notes, Op.SUM)
         for number, (gradient_buffer, places) in enumerate(zip(self._gradient_buffers, self._places, strict=True)):
             with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
