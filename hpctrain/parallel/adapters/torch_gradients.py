@@ -1,18 +1,19 @@
-"""Gradients of a torch module in permanent gradient buffers, in which backward passes add them up."""
+"""Gradients of a torch module: in permanent gradient buffers, in which passes add them up; and missing ones."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from sys import getrefcount
 from typing import Any, Protocol
 
 import torch
 
+from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.torch_gradient_errors import CHANGED, OTHER_DTYPE, OVERWRITTEN
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.parallel.adapters.torch_temporary_gradients import (
+    CHANGED,
     GradientsOfStep,
     GradientsThroughBuffers,
     Placeholders,
@@ -20,6 +21,8 @@ from hpctrain.parallel.adapters.torch_temporary_gradients import (
 )
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
+
+_MOST_NAMES = 8  # maximum number of names in one warning
 
 
 class Gradients(Protocol):
@@ -104,7 +107,12 @@ class GradientsInBuffers:
             storage._swap_data_ptr_(copy.untyped_storage())
         else:  # before torch 2.12, tensors made of it, such as p.grad.detach(), keep this memory
             if self._num_tensors(parameter) > self._num_own_tensors and not self._is_in_place(parameter.grad, storage):
-                warnings.warn(OVERWRITTEN, stacklevel=2)
+                warnings.warn(
+                    "the loop still has a tensor made of a gradient of an earlier backward(), such as p.grad.detach(): "
+                    "it now gets the numbers of the next one. Keep p.grad itself or p.grad.clone(), or use torch 2.12 "
+                    "or newer",
+                    stacklevel=2,
+                )
             if is_own:
                 self._views[parameter].data = copy
             copy = self._view(parameter)
@@ -135,7 +143,10 @@ class GradientsInBuffers:
         if not self._is_stored(parameter):
             slot = self._slots[parameter]
             if parameter.dtype != slot.dtype:
-                raise ModelError(OTHER_DTYPE.format(slot.dtype, parameter.dtype))
+                raise ModelError(
+                    f"weights were {slot.dtype} when distribute() was called, and are {parameter.dtype} now: call "
+                    "model.half(), .double() or .to(dtype) before distribute(), or use its argument precision"
+                )
             dense = gradient.to_dense() if gradient.is_sparse else gradient
             self._vacate(parameter)
             view = self._views[parameter]
@@ -322,3 +333,55 @@ def gradients_of(
     if temporary.last_for_step:
         return GradientsOfStep(places, temporary, placeholders)
     return GradientsThroughBuffers(places, temporary, placeholders, plan.num_passes)
+
+
+class MissingGradients:
+    """Warns of parameters without a gradient on ranks that have others, once for each."""
+
+    def __init__(
+        self,
+        parameters: Sequence[tuple[str, torch.Tensor]],
+        gather: Callable[[list[str] | None], Mapping[int, list[str] | None]],
+        rank: int,
+        warn: Callable[[str], None],
+    ) -> None:
+        """`parameters`: with their names; `gather`: see `GradientSync`; `warn` is called on rank 0 only."""
+        self._parameters = parameters
+        self._gather = gather
+        self._rank = rank
+        self._warn = warn
+        self._reported: set[int] = set()
+
+    def report(self, lacking: Sequence[int], marks: Sequence[bool]) -> None:
+        """`lacking`: numbers of the parameters without a gradient on some rank; `marks`: whether this rank has each.
+
+        All ranks, before gradients become means.
+        """
+        if self._reported.issuperset(lacking):
+            return
+        new = sorted({*lacking} - self._reported)
+        self._reported.update(new)
+        new = [index for index in new if self._parameters[index][1].requires_grad]
+        here = [self._parameters[index][0] for index in new if not marks[index]] if any(marks) else None
+        missing = self._gather(here)
+        if self._rank == 0:
+            for text in _warnings([self._parameters[index][0] for index in new], missing):
+                self._warn(text)
+
+
+def _warnings(names: Sequence[str], missing: Mapping[int, Sequence[str] | None]) -> Iterator[str]:
+    """Warnings for the parameters `names`, which have no gradient on some ranks.
+
+    `missing` contains the names that are missing on each rank; None for a rank that has no gradients at all, because it
+    had nothing to compute.
+    """
+    active = {rank: set(absent) for rank, absent in missing.items() if absent is not None}
+    alike: dict[tuple[int, ...], list[str]] = {}
+    for name in names:
+        alike.setdefault(tuple(rank for rank, absent in active.items() if name in absent), []).append(name)
+    for ranks, group in alike.items():
+        listed = ", ".join(group[:_MOST_NAMES]) + (f" and {len(group) - _MOST_NAMES} more" * (len(group) > _MOST_NAMES))
+        if len(ranks) == len(active):
+            yield f"no gradient of {listed} on any rank, so no update: does the loss depend on it?"
+        else:
+            yield f"no gradient of {listed} on {named(ranks)}, but other ranks have one: it counts as 0 in the mean"

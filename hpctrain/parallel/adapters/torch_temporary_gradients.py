@@ -11,9 +11,14 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.torch_gradient_errors import CHANGED
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
+
+CHANGED = (
+    "gradients were changed between backward() and step(), but with read_gradients=False, or with a "
+    "model in stages, this rank does not have all of them. Clip with distribute(..., clip_norm=...), "
+    "and scale the loss; or omit read_gradients"
+)
 
 
 def before_nodes(nodes: Iterable[Any], method: Callable[[], None]) -> Sequence[Any]:

@@ -2,30 +2,23 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from traceback import walk_stack
 from typing import Any
 
 import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
+from torch.utils.checkpoint import CheckpointFunction
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
-from hpctrain.parallel.adapters.torch_gradient_errors import (
-    IN_PARTS,
-    IN_PASS,
-    RECOMPUTED,
-    WITH_GRAPH,
-    MissingGradients,
-    check_all_raised,
-    is_in_checkpoint,
-    untracked,
-)
-from hpctrain.parallel.adapters.torch_gradients import gradients_of
+from hpctrain.parallel.adapters.torch_gradients import MissingGradients, gradients_of
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
@@ -219,7 +212,12 @@ class TorchTrainable:
         lengths = len(self._parameters), 1, 1, 1, 1, 1, len(self._steps)
         marks, active, ranks, raised, left, changed_buffers, foreign, statistics = np.split(notes, np.cumsum(lengths))
         mine, self._has_raised = self._has_raised, False
-        check_all_raised(int(raised[0]), int(ranks[0]), mine)
+        if 0 < raised[0] < ranks[0]:
+            raise CommunicationError(
+                f"backward() or step() raised on {raised[0]:.0f} of {ranks[0]:.0f} ranks"
+                f"{', here too' if mine else ''}, while the others continued: if you catch such an error, all "
+                "ranks must skip the batch"
+            )
         check_cleared(int(left[0]), int(ranks[0]), self._placeholders.follow_steps)
         self._state_changed = (foreign > 0).tolist()
         self._missing_gradients.report(np.flatnonzero(marks < active).tolist(), self._marks)
@@ -270,11 +268,14 @@ class TorchTrainable:
     def before_step(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
         """Gives the owned parts to the optimizer. Raises ModelError for a gradient without a gradient buffer."""
         if torch._C._current_graph_task_id() != -1:
-            raise ModelError(IN_PASS)
+            raise ModelError(
+                "optimizer.step() was called during backward(), by a hook of a gradient. Gradients are averaged at "
+                "the end of the pass, so call step() after backward()"
+            )
         for group in self._optimizers[number].param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None and parameter not in self._place_of:
-                    raise ModelError(untracked(self._model, parameter))
+                    raise ModelError(_untracked(self._model, parameter))
         self._steps[number].begin(gradients, self._state_changed[number])
 
     def after_step(self, number: int, raised: bool) -> None:
@@ -336,10 +337,16 @@ class TorchTrainable:
             self._begin_pass(parameter)
         place = self._place_of[parameter]
         if parameter.grad is not None and parameter.grad.requires_grad:
-            raise ModelError(WITH_GRAPH)
+            raise ModelError(
+                "backward(create_graph=True) is not supported, because p.grad becomes the mean over ranks, which "
+                "cannot be differentiated again: use torch.autograd.grad(loss, parameters, create_graph=True)"
+            )
         if place.bucket in self._left:
             parameter.grad = None
-            raise ModelError(IN_PARTS)
+            raise ModelError(
+                "backward() computes the gradient of a layer in several parts, but the first part has already been "
+                "sent: if the model calls torch.utils.checkpoint, use use_reentrant=False"
+            )
         self._gradients.move(place)
         self._missing[place.bucket] -= 1
         if self._missing[place.bucket] == 0:
@@ -352,11 +359,16 @@ class TorchTrainable:
     def _begin_pass(self, parameter: torch.Tensor) -> None:
         """`parameter` has got the first gradient of a new pass."""
         gradient, parameter.grad = parameter.grad, None
-        self._is_partial = is_in_checkpoint()
+        self._is_partial = _is_in_checkpoint()
         try:
             self._hooks.begin()
-        except ModelError as error:
-            raise ModelError(RECOMPUTED) if self._is_partial else error from None
+        except ModelError:
+            if not self._is_partial:
+                raise
+            raise ModelError(
+                "all layers are in torch.utils.checkpoint(use_reentrant=True), which makes a separate backward "
+                "pass for each call: use use_reentrant=False"
+            ) from None
         finally:
             parameter.grad = gradient
         self._missing, self._left = [*self._num_in_bucket], set()
@@ -391,3 +403,19 @@ def _on_dropped(trainable: weakref.ref[TorchTrainable], dropped: weakref.ref[Any
     its = trainable()
     if its is not None and its._pass is dropped:
         its._drop_pass()
+
+
+def _untracked(model: torch.nn.Module, parameter: torch.Tensor) -> str:
+    """Error message for a parameter that has a gradient, but no place in the gradient buffers."""
+    names = [name for name, other in model.named_parameters() if other is parameter]
+    return (
+        f"{names[0] if names else 'a parameter of the optimizer that is not in the model'} has a gradient, but "
+        "did not require one when distribute() was called, so ranks do not average it: call distribute() while all "
+        "parameters that will be trained require gradients, and freeze them afterwards with requires_grad_(False)"
+    )
+
+
+def _is_in_checkpoint() -> bool:
+    """Whether the current backward pass is that of a reentrant checkpoint, inside the user's pass."""
+    code = CheckpointFunction.backward.__code__
+    return any(frame.f_code is code for frame, _ in walk_stack(sys._getframe()))
