@@ -1,7 +1,7 @@
 """Costs of the collectives: steps, messages and bytes of each algorithm, in closed form.
 
 This is arithmetic: nothing is sent. Steps are the messages of the longest chain in which each starts when the one
-before it is complete; a test counts them in real runs (`tests/unit/collectives/tracing.py`). `predict` gives the time
+before it is complete; a test counts them in real runs (`tests/support/message_trace.py`). `predict` gives the time
 of the slowest rank in the alpha-beta model of Hockney ("The communication challenge for MPP", Parallel Computing 20,
 1994): a step costs alpha seconds, and each byte that it carries beta; ranks send and receive at the same time, one
 message each.

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import numpy as np
 import pytest
+from support.message_trace import MessageTrace, TracingCommunicator
 
 from hpctrain import Group, Op
 from hpctrain.collectives.all_gather import all_gather
@@ -25,9 +24,6 @@ from hpctrain.collectives.reduce_scatter import reduce_scatter
 from hpctrain.comm.communicator import Communicator
 from hpctrain.costs.collectives import Cost, cost
 from hpctrain.layout.segments import SEGMENT_BYTES
-
-sys.path.append(str(Path(__file__).parents[2] / "unit" / "collectives"))
-from tracing import MessageTrace, TracingCommunicator
 
 AllReduce = Callable[[Communicator, np.ndarray, Op], None]
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import numpy as np
 import pytest
+from support.threads_world import run
 
 from hpctrain.bench.arguments import DTYPES, OPERATIONS
 from hpctrain.bench.measure import Effort, ResultRow, measure
@@ -15,9 +13,6 @@ from hpctrain.bench.pattern import LENGTH, Pattern, Stretch, num_wrong
 from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 # What is set up together when it is first used (`cached_property`) would be set up by one thread after another. The
 # system tests of the bench check these.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import io
-import sys
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ from typing import BinaryIO
 
 import numpy as np
 import pytest
+from support.threads_world import run
 
 from hpctrain.checkpoint import reader, snapshot
 from hpctrain.checkpoint.publish import begin, publish
@@ -32,9 +32,6 @@ from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.resume import load
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 
 @dataclass

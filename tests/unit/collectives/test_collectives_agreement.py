@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from threads_world import SIZES, run
+from support.threads_world import SIZES, run
 
 from hpctrain.collectives.agreement import (
     SHORT_BYTES,

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from threads_world import SIZES, run
+from support.threads_world import SIZES, run
 
 from hpctrain.collectives.all_reduce.naive import naive
 from hpctrain.collectives.all_reduce.rabenseifner import rabenseifner

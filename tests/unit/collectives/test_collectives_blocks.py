@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from threads_world import SIZES, run
-from tracing import TracingCommunicator
+from support.message_trace import TracingCommunicator
+from support.threads_world import SIZES, run
 
 from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.all_gather import all_gather

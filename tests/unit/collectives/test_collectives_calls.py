@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from threads_world import run
+from support.threads_world import run
 
 from hpctrain.collectives.calls import NOTHING, Calls, PayloadInfo
 from hpctrain.collectives.group import Group

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from threads_world import SIZES, run
-from tracing import MessageTrace, TracingCommunicator
+from support.message_trace import MessageTrace, TracingCommunicator
+from support.threads_world import SIZES, run
 
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes

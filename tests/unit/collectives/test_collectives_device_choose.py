@@ -11,7 +11,7 @@ import cupy
 import numpy as np
 import pytest
 from cupy.cuda import nccl
-from threads_world import run
+from support.threads_world import run
 
 from hpctrain.collectives.all_reduce.ring import ring
 from hpctrain.collectives.device.choose import DevicePaths

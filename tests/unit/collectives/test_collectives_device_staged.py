@@ -12,7 +12,7 @@ import cupy
 import numpy as np
 import pytest
 import torch
-from threads_world import run
+from support.threads_world import run
 
 from hpctrain.arrays.cupy_arrays import CupyArrays, CupyCopies
 from hpctrain.arrays.torch_arrays import TorchArrays

@@ -6,7 +6,7 @@ from functools import reduce
 
 import numpy as np
 import pytest
-from threads_world import SIZES, run
+from support.threads_world import SIZES, run
 
 from hpctrain.collectives import direct
 from hpctrain.comm.background import Channel

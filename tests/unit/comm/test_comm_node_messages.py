@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
+from support.threads_world import run
 
 from hpctrain.comm import shared_memory
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.node_messages import NodeMessages
 from hpctrain.errors import CommunicationError
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 LENGTHS = (5, 0, 70_000, 3, 70_000)
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import numpy as np
+from support.threads_world import run
 
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
@@ -18,9 +17,6 @@ from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.compress.build import build_compressor
 from hpctrain.compress.compressor import Compressor
 from hpctrain.compress.error_feedback import ErrorFeedback
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 LOSSY = ["fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd", "powersgd bf16"]
 NAMES = ["none", *LOSSY]

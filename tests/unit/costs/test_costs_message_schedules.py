@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from math import lcm
-from pathlib import Path
 
 import numpy as np
 import pytest
+from support.message_trace import MessageTrace, TracingCommunicator
+from support.threads_world import run
 
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.all_reduce.naive import naive
@@ -24,10 +24,6 @@ from hpctrain.comm.operation import Op
 from hpctrain.costs import message_schedules
 from hpctrain.costs.message_schedules import BY_MESSAGES, Schedule, all_reduce
 from hpctrain.layout.partners import power_of_two
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
-from tracing import MessageTrace, TracingCommunicator
 
 SIZES = range(1, 18)
 RUNS = {

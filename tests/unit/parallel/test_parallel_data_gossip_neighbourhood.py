@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.message_trace import TracingCommunicator
+from support.threads_world import run
 
 from hpctrain.collectives.combine import BLOCK_BYTES
 from hpctrain.comm.communicator import Communicator
@@ -17,10 +17,6 @@ from hpctrain.layout.gossip_graphs import PERIODIC
 from hpctrain.layout.mixing import Mixing
 from hpctrain.layout.segments import SEGMENT_BYTES
 from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood, Received, add_differences, weigh
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
-from tracing import TracingCommunicator
 
 SEED = 5
 TOPOLOGIES = [*PERIODIC, "random_matching"]

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
+from support.message_trace import TracingCommunicator
+from support.threads_world import run
 
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.parameter_server.shards import Servers, gather_parts
 from hpctrain.parallel.data.parameter_server.synchronous import GradientsToServers
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
-from tracing import TracingCommunicator
 
 SIZE, LENGTH = 4, 40_000
 

@@ -5,7 +5,6 @@ Ranks are threads, whose messages are complete only once they are received: what
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import cached_property
@@ -16,6 +15,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.threads_world import run
 
 from hpctrain import Group
 from hpctrain.checkpoint.folder import Folder
@@ -42,9 +42,6 @@ from hpctrain.train.resume import load
 from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 MODELS = {  # of 14 blocks and more
     "mlp": Model(kind="mlp", hidden=[13, 7, 11, 5], dropout=0.2),

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import numpy as np
 import pytest
+from support.threads_world import run
 
 from hpctrain import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import ModelError
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.schedules.instructions import Activation, Gradient
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 
 def test_a_waiting_stage_says_for_what_in_the_words_of_the_schedule() -> None:

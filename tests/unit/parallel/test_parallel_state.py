@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from math import prod
@@ -14,6 +13,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.threads_world import run
 
 from hpctrain.checkpoint import snapshot, tensor_file
 from hpctrain.checkpoint.folder import Folder
@@ -25,9 +25,6 @@ from hpctrain.comm.solo import Solo
 from hpctrain.errors import CheckpointError, CommunicationError
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.state import Segment, full_state, load_arrays, read_elements, sha256, shards
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 Arrays = Mapping[str, np.ndarray]
 BOTH = {"model": True, "optimizer": True}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from typing import Never
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.threads_world import run
 
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_log import NO_BATCH, NOBODY, OPEN, TRAINING, UNDER_WAY, FlightLog, Record, words_of
@@ -25,9 +25,6 @@ from hpctrain.resilience import stall
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
 from hpctrain.resilience.stall import StallWatch
 from hpctrain.resilience.stall_report import RanksView, headline, report, states
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "collectives"))
-from threads_world import run
 
 NO_TIME = 1e-6  # seconds in a call, after which it is a stall: any open call is one
 LATER = 1000.0  # seconds after which a rank that has said nothing is silent

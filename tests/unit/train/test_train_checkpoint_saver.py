@@ -1,4 +1,4 @@
-"""When a checkpoint is due. What it holds is for tests/system/test_resume.py."""
+"""When a checkpoint is due. What it holds is for tests/system/checkpoint/test_resume.py."""
 
 from __future__ import annotations
 

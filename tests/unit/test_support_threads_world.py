@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from threads_world import ThreadsWorld, run
+from support.threads_world import ThreadsWorld, run
 
 from hpctrain.comm.communicator import Communicator
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from tracing import Message, TracingCommunicator
+from support.message_trace import Message, TracingCommunicator
 
 from hpctrain.comm.solo import Solo
 
