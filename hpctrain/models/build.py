@@ -1,20 +1,16 @@
-"""Builds a model with its initial weights from the settings of a job, completely or only some blocks, for either
-engine.
-"""
+"""Builds the model of a job's settings, with its initial weights, for either engine."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import cached_property, partial
-from itertools import chain
+from collections.abc import Callable, Mapping
+from functools import partial
 from math import prod
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
-from hpctrain.errors import ModelError
-from hpctrain.layout.parts import Part
+from hpctrain.layers.blocks import LayerBlocks, NewBuilder
+from hpctrain.layers.builder import NnBuilder, TorchBuilder
+from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.layers.split import split_model
 from hpctrain.models.built_in.autoencoder import autoencoder
 from hpctrain.models.built_in.cnn import cnn
 from hpctrain.models.built_in.gan import gan
@@ -23,19 +19,13 @@ from hpctrain.models.built_in.recurrent import lstm, rnn
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
-from hpctrain.models.initial_weights import draw_parts, gpt2_initial_weights, initial_weights
-from hpctrain.models.model_size import ModelSize, SizeCheck, count_weights, size_of_layers
-from hpctrain.nn.blocks import Blocks, Stage
+from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
+from hpctrain.models.model_size import ModelSize, SizeCheck, size_of_layers
+from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.layer_interface import Library
-from hpctrain.nn.layer_spec import LayerSpec, LayerSpecs
-from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.without_communication import Axes, Note, without_communication
-from hpctrain.parallel.domain.spec_rules import split_field
-from hpctrain.parallel.tensor.sequence_rules import split_positions
-from hpctrain.parallel.tensor.spec_rules import classes_of, parts_of, split_layers
+from hpctrain.nn.without_communication import Axes
 
 if TYPE_CHECKING:
     import torch
@@ -43,109 +33,18 @@ if TYPE_CHECKING:
     from hpctrain.job import settings as job
     from hpctrain.nn.module import ArrayModule, Module
 
-# For each kind: its layers, and the function for its initial weights.
-_KINDS: Mapping[str, tuple[Callable[..., list[LayerSpec]], Callable[..., Iterator[tuple[str, np.ndarray]]]]] = {
-    "autoencoder": (autoencoder, initial_weights),
-    "cnn": (cnn, initial_weights),
-    "gan": (gan, initial_weights),
-    "lstm": (lstm, initial_weights),
-    "mlp": (mlp, initial_weights),
-    "rnn": (rnn, initial_weights),
-    "transformer": (transformer, gpt2_initial_weights),
-    "tree_lstm": (tree_lstm, initial_weights),
-    "unet": (unet, initial_weights),
+_KINDS: Mapping[str, Callable[[job.Model, Shape, int], list[LayerSpec]]] = {
+    "autoencoder": autoencoder,
+    "cnn": cnn,
+    "gan": gan,
+    "lstm": lstm,
+    "mlp": mlp,
+    "rnn": rnn,
+    "transformer": transformer,
+    "tree_lstm": tree_lstm,
+    "unet": unet,
 }
-
-
-class KindBlocks:
-    """Implements `Blocks` for the built-in `settings.kind`. No layer is created before `build`.
-
-    Args:
-        settings: the section `model` of a job.
-        library: that creates the layers, with the ranks that divide images, layers and experts.
-        input_shape: of one sample.
-        num_outputs: classes, or numbers to predict.
-        seed: of the run.
-        axis: the ranks that divide its layers.
-        domain: the ranks that divide its images.
-        experts: the ranks that divide its experts.
-
-    Raises ModelError if the shapes do not fit.
-    """
-
-    def __init__(
-        self,
-        settings: job.Model,
-        library: Callable[[DomainAxis, TensorAxis, ExpertAxis], Library[Any]],
-        *,
-        input_shape: tuple[int, ...],
-        num_outputs: int,
-        seed: int,
-        axis: TensorAxis,
-        domain: DomainAxis,
-        experts: ExpertAxis,
-    ) -> None:
-        self.notes: Sequence[str] = ()
-        network, draw = _KINDS[settings.kind]
-        self._library_for, self._axes, self._library = library, (domain, axis, experts), library(domain, axis, experts)
-        of_images, self.domain = split_field(
-            network(LayerSpecs(), settings, input_shape, num_outputs), input_shape, domain.size, domain.rank
-        )
-        # The logits of tokens stay divided like their vectors: together they may be larger than the rest of the model.
-        gathers = of_images[0].layer != "embedding"
-        if axis.positions:
-            of_images = split_positions(of_images, input_shape, axis.size, axis.rank)
-        given = None
-        if axis.size > 1 and axis.features:
-            if axis.features < axis.size:
-                raise ModelError(
-                    f"data.partition=feature with parallel.tensor={axis.size}: a sample has only {axis.features} "
-                    f"numbers, so some ranks would have none: use parallel.tensor={axis.features} or less"
-                )
-            given = Part.of(axis.features, axis.size, axis.rank)
-            self.domain = replace(self.domain, features=given.ranges[0])
-        self._specs = split_layers(of_images, axis.size, axis.rank, gathers=gathers, given=given)
-        self.parts = dict(parts_of(dict(zip(self.names, self._specs, strict=True)), experts))
-        if axis.size > 1 and not self.parts:
-            raise ModelError(f"parallel.tensor={axis.size}: no layer of the model has that many outputs")
-        num_branches = sum(spec.layer == "residual" for spec in self._specs)
-        self._draw = partial(draw, seed=seed, num_branches=num_branches)
-
-    @cached_property
-    def names(self) -> Sequence[str]:
-        """Their positions."""
-        return [str(index) for index in range(len(self._specs))]
-
-    @property
-    def num_weights(self) -> Sequence[int]:
-        """From shapes: allocates nothing."""
-        return [*count_weights(self._specs, *self._axes)]
-
-    def check(self, inputs: np.ndarray, *, same_bits: bool) -> None:
-        """Does nothing: the model is defined by its blocks."""
-
-    def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
-        """Allocates only these blocks, and a block whose weights they use."""
-        return self._build(self._axes, chunks)
-
-    def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
-        """Creates new blocks each time."""
-        return self._build(without_communication(*self._axes, note), chunks)
-
-    def _build(self, axes: Axes, chunks: Mapping[int, range] | None) -> Stage:
-        library, specs = self._library_for(*axes), self._specs
-        chunks = chunks or {0: range(len(specs))}
-        own = set(chain.from_iterable(chunks.values()))
-        made: dict[LayerSpec, Any] = {}
-        with library.creating():
-            for index in sorted(own):
-                specs[index].make(library, made)
-        layers = {name: made[spec] for name, spec in zip(self.names, specs, strict=True) if spec in made}
-        names = {number: [self.names[index] for index in blocks] for number, blocks in chunks.items()}
-        stage = library.assemble(layers, names, partial(draw_parts, self._draw, self.parts))
-        classes = classes_of(specs[-1])
-        split = SplitClasses(axes[1], classes.ranges[0], classes.length) if classes else None
-        return replace(stage, domain=self.domain, classes=split)
+"""For each `model.kind` its layers, given the shape of a sample and the number of outputs."""
 
 
 def check_shape(
@@ -160,19 +59,24 @@ def check_shape(
 
     Creates no layers.
     """
-    network, _ = _KINDS[settings.kind]
-    of_images, _ = split_field(network(LayerSpecs(), settings, input_shape, prod(input_shape)), input_shape, domain, 0)
-    if sequence_parallel:
-        split_positions(of_images, input_shape, tensor, 0)
-    layers = split_layers(of_images, tensor, 0)
-    dict(parts_of(dict(zip(map(str, range(len(layers))), layers, strict=True)), ExpertAxis(size=experts)))
+    tensor_axis = TensorAxis(size=tensor, positions=input_shape[0] if sequence_parallel else 0)
+    layers = _KINDS[settings.kind](settings, input_shape, prod(input_shape))
+    split_model(layers, input_shape, (DomainAxis(size=domain), tensor_axis, ExpertAxis(size=experts)))
 
 
 def built_in_size(settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> ModelSize:
     """The size of the whole built-in model, without creating it. Raises ModelError if the shapes do not fit."""
-    network, _ = _KINDS[settings.kind]
-    specs = network(LayerSpecs(), settings, input_shape, num_outputs)
-    return size_of_layers(specs, input_shape, is_torch=settings.engine == "torch")
+    layers = _KINDS[settings.kind](settings, input_shape, num_outputs)
+    return size_of_layers(layers, input_shape, is_torch=settings.engine == "torch")
+
+
+def _built_in_blocks(
+    settings: job.Model, input_shape: Shape, num_outputs: int, seed: int, axes: Axes, builder: NewBuilder
+) -> Blocks:
+    draw = partial(initial_weights, seed=seed)
+    if settings.kind == "transformer":
+        draw = partial(gpt2_initial_weights, seed=seed, num_branches=2 * settings.layers)
+    return LayerBlocks(_KINDS[settings.kind](settings, input_shape, num_outputs), input_shape, axes, builder, draw)
 
 
 def torch_blocks(
@@ -207,22 +111,13 @@ def torch_blocks(
 
     Raises ModelError if the shapes do not fit or the factory cannot be used.
     """
-    import torch
-
     if settings.factory:
         from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 
         sizes: dict[str, Any] = {"input_shape": input_shape, "num_outputs": num_outputs, "seed": seed, "dtype": dtype}
         return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages, size_check=size_check))
-    from hpctrain.models.torch_layers import TorchLayers
-
-    axes: dict[str, Any] = {
-        "axis": axis or TensorAxis(),
-        "domain": domain or DomainAxis(),
-        "experts": experts or ExpertAxis(),
-    }
-    library = partial(TorchLayers, getattr(torch, dtype), seed)
-    return KindBlocks(settings, library, input_shape=input_shape, num_outputs=num_outputs, seed=seed, **axes)
+    axes = domain or DomainAxis(), axis or TensorAxis(), experts or ExpertAxis()
+    return _built_in_blocks(settings, input_shape, num_outputs, seed, axes, partial(TorchBuilder, dtype, seed))
 
 
 def own_module(
@@ -281,15 +176,8 @@ def nn_blocks(
 
     Raises ModelError where the shapes do not fit.
     """
-    from hpctrain.models.nn_layers import NnLayers
-
-    axes: dict[str, Any] = {
-        "axis": axis or TensorAxis(),
-        "domain": domain or DomainAxis(),
-        "experts": experts or ExpertAxis(),
-    }
-    library = partial(NnLayers, xp, dtype, seed)
-    return KindBlocks(settings, library, input_shape=input_shape, num_outputs=num_outputs, seed=seed, **axes)
+    axes = domain or DomainAxis(), axis or TensorAxis(), experts or ExpertAxis()
+    return _built_in_blocks(settings, input_shape, num_outputs, seed, axes, partial(NnBuilder, xp, dtype, seed))
 
 
 def build_torch(settings: job.Model, **sizes: Any) -> torch.nn.Module:

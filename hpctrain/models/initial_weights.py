@@ -8,47 +8,34 @@ from math import prod, sqrt
 import numpy as np
 
 from hpctrain.arrays.keyed_random import generator
-from hpctrain.arrays.parts import read_part
-from hpctrain.layout.parts import Parts, whole_shape
-from hpctrain.nn.layer_interface import Draw
 
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def draw_parts(draw: Draw, parts: Mapping[str, Parts], shapes: Shapes) -> Iterator[tuple[str, np.ndarray]]:
-    """The parameters returned by `draw`; for those in `parts` only the part of this rank.
-
-    One whole parameter is in memory at a time.
-    """
-    whole = {name: whole_shape(parts[name]) if name in parts else shape for name, shape in shapes.items()}
-    for name, array in draw(whole):
-        yield name, read_part(array.__getitem__, parts[name]) if name in parts else array
-
-
-def initial_weights(shapes: Shapes, seed: int, num_branches: int) -> Iterator[tuple[str, np.ndarray]]:
+def initial_weights(shapes: Shapes, seed: int) -> Iterator[tuple[str, np.ndarray]]:
     """Uniform between plus and minus 1 / sqrt(fan_in), torch's default for all layers except embeddings, as float64.
 
     Scales of norms are 1, and their shifts 0.
 
     This is He et al. 2015, "Delving deep into rectifiers", with a = sqrt(5). fan_in is the number of inputs of one
     output; a bias uses the fan_in of its weight. All weights of a recurrent layer use the fan_in of the recurrent
-    weight.
+    weight. In a layer without a "weight", vectors are 0 and other parameters use their own fan_in.
 
     Args:
         shapes: of parameters by their names, "<layer>.weight" or "<layer>.bias", or torch's names for a recurrent
             layer; either all parameters of a layer or none.
         seed: of the run.
-        num_branches: not used here; see `gpt2_initial_weights`.
 
     Yields names and arrays, one at a time.
     """
     for name, shape in shapes.items():
         layer, _, kind = name.rpartition(".")
         weight = f"{layer}.weight_hh_l0" if name.endswith("_l0") else f"{layer}.weight"
-        if len(shapes[weight]) == 1:
+        of_weight = shapes.get(weight, shape)
+        if len(of_weight) == 1:
             yield name, np.full(shape, 1.0 if kind == "weight" else 0.0)
             continue
-        bound = 1 / sqrt(prod(shapes[weight][1:]))
+        bound = 1 / sqrt(prod(of_weight[1:]))
         yield name, generator(seed, name).uniform(-bound, bound, shape)
 
 

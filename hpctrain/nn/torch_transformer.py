@@ -77,11 +77,10 @@ class _GELU(torch.autograd.Function):
 
 
 class SequenceNorm(torch.nn.LayerNorm):
-    """The class of this name in `hpctrain.nn.layer_norm`. The weights are not initialised."""
+    """The class of this name in `hpctrain.nn.layer_norm`."""
 
     def __init__(self, axis: TensorAxis, width: int, dtype: torch.dtype) -> None:
-        """Weights are on the device "meta"."""
-        super().__init__(width, device="meta", dtype=dtype)
+        super().__init__(width, dtype=dtype)
         self._of_weight = axis.of_weight
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:

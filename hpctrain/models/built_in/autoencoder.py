@@ -5,16 +5,16 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING
 
+from hpctrain.layers.dropout import MaskingNoiseSpec
+from hpctrain.layers.reshape import FlattenSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
-from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
 
 
-def autoencoder(
-    layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int
-) -> list[Layer]:
+def autoencoder(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """An autoencoder for samples of any shape, with one row of outputs for each sample.
 
     Hinton and Salakhutdinov 2006, "Reducing the dimensionality of data with neural networks". The encoder has layers of
@@ -23,5 +23,5 @@ def autoencoder(
     """
     widths = [*settings.hidden, *settings.hidden[-2::-1]]
     mirrored = settings.model_copy(update={"hidden": widths})
-    noise = layers.masking_noise(settings.noise, "noise")
-    return [layers.flatten(), noise, *fully_connected(layers, mirrored, prod(input_shape), num_outputs)]
+    noise = MaskingNoiseSpec(settings.noise, "noise")
+    return [FlattenSpec(), noise, *fully_connected(mirrored, prod(input_shape), num_outputs)]

@@ -5,14 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
+from hpctrain.layers.activation import ReluSpec
+from hpctrain.layers.conv import ConvSpec
+from hpctrain.layers.norm import ImageNormSpec
+from hpctrain.layers.pool import MaxPoolSpec
+from hpctrain.layers.reshape import AddChannelSpec, FlattenSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
-from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
 
 
-def cnn(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> list[Layer]:
+def cnn(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """Blocks of convolution, optional norm, ReLU and max-pooling, then fully connected layers.
 
     Samples are images (channels, height, width), or (height, width) with one channel. A convolution keeps the size of
@@ -25,19 +30,19 @@ def cnn(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...]
             "the cnn needs images of shape (channels, height, width) or (height, width), but a sample of this "
             f'data has shape {input_shape}: set data.shape, e.g. [1, 8, 8], or model.kind = "mlp"'
         )
-    network: list[Layer] = []
+    network: list[LayerSpec] = []
     *leading, height, width = input_shape
     if not leading:
-        network.append(layers.add_channel(height, width))
+        network.append(AddChannelSpec(height, width))
     channels = leading[0] if leading else 1
     for out_channels in settings.channels:
-        network.append(layers.conv(channels, out_channels, settings.kernel_size))
+        network.append(ConvSpec(channels, out_channels, settings.kernel_size))
         if settings.norm == "image":
-            network.append(layers.image_norm(out_channels, height))
-        network.append(layers.relu())
+            network.append(ImageNormSpec(out_channels, height))
+        network.append(ReluSpec())
         channels = out_channels
         if height >= 2 and width >= 2:
-            network.append(layers.max_pool(2))
+            network.append(MaxPoolSpec(2))
             height, width = height // 2, width // 2
-    network.append(layers.flatten())
-    return [*network, *fully_connected(layers, settings, channels * height * width, num_outputs)]
+    network.append(FlattenSpec())
+    return [*network, *fully_connected(settings, channels * height * width, num_outputs)]

@@ -5,8 +5,10 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING
 
+from hpctrain.layers.branches import AdversarialSpec
+from hpctrain.layers.dropout import NoiseSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
-from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
@@ -14,17 +16,17 @@ if TYPE_CHECKING:
 _NOISE = 16  # random numbers that make generated samples of a class differ
 
 
-def gan(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> list[Layer]:
+def gan(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """Three perceptrons with the widths `hidden`; see `hpctrain.nn.adversarial`.
 
     Samples are rows of numbers followed by their class in one-hot form, with `num_outputs` numbers.
     """
     size = prod(input_shape) - num_outputs
 
-    def perceptron(inputs: int, outputs: int, *first: Layer) -> dict[str, Layer]:
-        network = [*first, *fully_connected(layers, settings, inputs, outputs)]
+    def perceptron(inputs: int, outputs: int, *first: LayerSpec) -> dict[str, LayerSpec]:
+        network = [*first, *fully_connected(settings, inputs, outputs)]
         return {str(index): layer for index, layer in enumerate(network)}
 
-    generator = perceptron(_NOISE + num_outputs, size, layers.noise(_NOISE, "noise"))
+    generator = perceptron(_NOISE + num_outputs, size, NoiseSpec(_NOISE, "noise"))
     discriminator, classifier = perceptron(size + num_outputs, 1), perceptron(size, num_outputs)
-    return [layers.adversarial(generator, discriminator, classifier, num_outputs)]
+    return [AdversarialSpec((generator, discriminator, classifier), num_outputs)]

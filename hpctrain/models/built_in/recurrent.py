@@ -6,29 +6,30 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.layer_interface import Layer, Layers
+from hpctrain.layers.dropout import DropoutSpec
+from hpctrain.layers.embedding import EmbeddingSpec
+from hpctrain.layers.linear import LinearSpec
+from hpctrain.layers.recurrent import LstmSpec, RnnSpec
+from hpctrain.layers.reshape import ImageToSequenceSpec, LastPositionSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
 
 
-def rnn(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> list[Layer]:
+def rnn(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """Elman's network; see `_recurrent`."""
-    return _recurrent(layers, layers.rnn, settings, input_shape, num_outputs)
+    return _recurrent(RnnSpec, settings, input_shape, num_outputs)
 
 
-def lstm(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> list[Layer]:
+def lstm(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """Long short-term memory; see `_recurrent`."""
-    return _recurrent(layers, layers.lstm, settings, input_shape, num_outputs)
+    return _recurrent(LstmSpec, settings, input_shape, num_outputs)
 
 
 def _recurrent(
-    layers: Layers[Layer],
-    make: Callable[[int, int], Layer],
-    settings: job.Model,
-    input_shape: tuple[int, ...],
-    num_outputs: int,
-) -> list[Layer]:
+    make: Callable[[int, int], LayerSpec], settings: job.Model, input_shape: Shape, num_outputs: int
+) -> list[LayerSpec]:
     """Recurrent layers of the widths `hidden`, each followed by dropout, then a fully connected one.
 
     Samples are sequences (positions, features), or images (channels, height, width), whose rows are the positions: the
@@ -37,15 +38,15 @@ def _recurrent(
 
     Raises ModelError for samples with any other number of axes.
     """
-    network: list[Layer] = []
+    network: list[LayerSpec] = []
     match input_shape:
         case (_,):
-            network.append(layers.embedding(num_outputs, settings.width))
+            network.append(EmbeddingSpec(num_outputs, settings.width))
             features = settings.width
         case (_, features):
             pass
         case (channels, _, width):
-            network.append(layers.rows())
+            network.append(ImageToSequenceSpec())
             features = channels * width
         case _:
             raise ModelError(
@@ -53,8 +54,8 @@ def _recurrent(
                 f"shape {input_shape}: set data.shape, e.g. [8, 8]"
             )
     for index, width in enumerate(settings.hidden):
-        network += [make(features, width), layers.dropout(settings.dropout, f"dropout{index}")]
+        network += [make(features, width), DropoutSpec(settings.dropout, f"dropout{index}")]
         features = width
     if len(input_shape) > 1:
-        network.append(layers.last_position())
-    return [*network, layers.linear(features, num_outputs)]
+        network.append(LastPositionSpec())
+    return [*network, LinearSpec(features, num_outputs)]

@@ -5,15 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.layer_interface import Layer, Layers
+from hpctrain.layers.activation import GeluSpec
+from hpctrain.layers.attention import CausalAttentionSpec, QueryKeyValueSpec
+from hpctrain.layers.branches import ResidualSpec
+from hpctrain.layers.dropout import DropoutSpec
+from hpctrain.layers.embedding import EmbeddingSpec, PositionsSpec, TiedLinearSpec
+from hpctrain.layers.experts import ExpertsSpec
+from hpctrain.layers.linear import LinearSpec
+from hpctrain.layers.norm import LayerNormSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
 
 
-def transformer(
-    layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int
-) -> list[Layer]:
+def transformer(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """A small GPT-2: Radford et al. 2019, "Language models are unsupervised multitask learners".
 
     Maps tokens (n, context) from 0 to `num_outputs` - 1 to scores of the next token at each position, (n, context,
@@ -40,37 +46,36 @@ def transformer(
     kv_heads = kv_heads or heads
     if heads % kv_heads:
         raise ModelError(f"model.kv_heads is {kv_heads}, but must divide model.heads, {heads}")
-    embedding = layers.embedding(num_outputs, width)
     network = [
-        embedding,
-        layers.positions(context, width),
-        layers.dropout(settings.dropout, "dropout0"),
+        EmbeddingSpec(num_outputs, width),
+        PositionsSpec(context, width),
+        DropoutSpec(settings.dropout, "dropout0"),
     ]
     for block in range(settings.layers):
         attention = {
-            "norm": layers.layer_norm(width),
-            "qkv": layers.query_key_value(width, heads, kv_heads),
-            "attention": layers.causal_attention(heads, kv_heads),
-            "projection": layers.linear(width, width),
-            "dropout": layers.dropout(settings.dropout, f"dropout{2 * block + 1}"),
+            "norm": LayerNormSpec(width),
+            "qkv": QueryKeyValueSpec(width, heads, kv_heads),
+            "attention": CausalAttentionSpec(heads, kv_heads),
+            "projection": LinearSpec(width, width),
+            "dropout": DropoutSpec(settings.dropout, f"dropout{2 * block + 1}"),
         }
         perceptron = {
-            "norm": layers.layer_norm(width),
-            **_perceptron(layers, settings),
-            "dropout": layers.dropout(settings.dropout, f"dropout{2 * block + 2}"),
+            "norm": LayerNormSpec(width),
+            **_perceptron(settings),
+            "dropout": DropoutSpec(settings.dropout, f"dropout{2 * block + 2}"),
         }
-        network += [layers.residual(attention), layers.residual(perceptron)]
-    head = layers.tied_linear(embedding) if settings.tied else layers.linear(width, num_outputs)
-    return [*network, layers.layer_norm(width), head]
+        network += [ResidualSpec(attention), ResidualSpec(perceptron)]
+    head = TiedLinearSpec(width, num_outputs) if settings.tied else LinearSpec(width, num_outputs)
+    return [*network, LayerNormSpec(width), head]
 
 
-def _perceptron(layers: Layers[Layer], settings: job.Model) -> dict[str, Layer]:
+def _perceptron(settings: job.Model) -> dict[str, LayerSpec]:
     """One perceptron for all tokens, or one of several for each."""
     width = settings.width
     if settings.experts > 1:
-        return {"experts": layers.experts(width, settings.experts, settings.capacity)}
+        return {"experts": ExpertsSpec(width, settings.experts, settings.capacity)}
     return {
-        "expansion": layers.linear(width, 4 * width),
-        "gelu": layers.gelu(),
-        "projection": layers.linear(4 * width, width),
+        "expansion": LinearSpec(width, 4 * width),
+        "gelu": GeluSpec(),
+        "projection": LinearSpec(4 * width, width),
     }

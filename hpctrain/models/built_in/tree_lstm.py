@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
+from hpctrain.layers.recurrent import TreeLstmSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
-from hpctrain.nn.layer_interface import Layer, Layers
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
@@ -14,9 +15,7 @@ if TYPE_CHECKING:
 _NUM_KINDS = 256  # kinds of nodes are bytes
 
 
-def tree_lstm(
-    layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int
-) -> list[Layer]:
+def tree_lstm(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """A Tree-LSTM of `width`, followed by a perceptron with the widths `hidden` on the output of the root.
 
     Raises ModelError for samples that are not trees, (nodes, 2).
@@ -27,6 +26,6 @@ def tree_lstm(
             'use data.source="functions"'
         )
     return [
-        layers.tree_lstm(_NUM_KINDS, settings.width),
-        *fully_connected(layers, settings, settings.width, num_outputs),
+        TreeLstmSpec(_NUM_KINDS, settings.width),
+        *fully_connected(settings, settings.width, num_outputs),
     ]

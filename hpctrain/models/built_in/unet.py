@@ -5,13 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.layer_interface import Layer, Layers
+from hpctrain.layers.activation import ReluSpec
+from hpctrain.layers.branches import BesideSpec
+from hpctrain.layers.conv import ConvSpec
+from hpctrain.layers.norm import ImageNormSpec
+from hpctrain.layers.pool import MaxPoolSpec, UpsampleSpec
+from hpctrain.layers.reshape import AddChannelSpec, FlattenSpec
+from hpctrain.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job
 
 
-def unet(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> list[Layer]:
+def unet(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
     """From images to images of the same size.
 
     Ronneberger, Fischer and Brox 2015, "U-Net: convolutional networks for biomedical image segmentation". Each level
@@ -43,23 +49,23 @@ def unet(layers: Layers[Layer], settings: job.Model, input_shape: tuple[int, ...
             'numbers per sample: use model.kind="cnn", or targets of shape [samples, channels, height, width]'
         )
 
-    def convolutions(in_channels: int, out_channels: int, number: int) -> list[Layer]:
-        found = []
+    def convolutions(in_channels: int, out_channels: int, number: int) -> list[LayerSpec]:
+        found: list[LayerSpec] = []
         for channels in (in_channels, out_channels):
-            found.append(layers.conv(channels, out_channels, settings.kernel_size))
+            found.append(ConvSpec(channels, out_channels, settings.kernel_size))
             if settings.norm == "image":
-                found.append(layers.image_norm(out_channels, height >> number))
-            found.append(layers.relu())
+                found.append(ImageNormSpec(out_channels, height >> number))
+            found.append(ReluSpec())
         return found
 
-    def level(in_channels: int, number: int) -> list[Layer]:
+    def level(in_channels: int, number: int) -> list[LayerSpec]:
         own, *below = settings.channels[number:]
         if not below:
             return convolutions(in_channels, own, number)
-        branch = [layers.max_pool(2), *level(own, number + 1), layers.upsample(2)]
-        beside = layers.beside({str(index): layer for index, layer in enumerate(branch)})
+        branch = [MaxPoolSpec(2), *level(own, number + 1), UpsampleSpec(2)]
+        beside = BesideSpec({str(index): layer for index, layer in enumerate(branch)})
         return [*convolutions(in_channels, own, number), beside, *convolutions(own + below[0], own, number)]
 
-    network = [] if leading else [layers.add_channel(height, width)]
+    network: list[LayerSpec] = [] if leading else [AddChannelSpec(height, width)]
     network += level(leading[0] if leading else 1, 0)
-    return [*network, layers.conv(settings.channels[0], num_outputs // (height * width), 1), layers.flatten()]
+    return [*network, ConvSpec(settings.channels[0], num_outputs // (height * width), 1), FlattenSpec()]

@@ -18,13 +18,12 @@ from hpctrain.parallel.domain.nn_attention import OwnHeads
 
 
 class DomainConv2d(torch.nn.Conv2d):
-    """A convolution of which each rank of the domain axis computes some rows. The weights are not initialised."""
+    """A convolution of which each rank of the domain axis computes some rows."""
 
     def __init__(
         self, axis: DomainAxis, in_channels: int, out_channels: int, kernel_size: int, dtype: torch.dtype
     ) -> None:
-        """Weights are on the device "meta"."""
-        super().__init__(in_channels, out_channels, kernel_size, padding=kernel_size // 2, device="meta", dtype=dtype)
+        super().__init__(in_channels, out_channels, kernel_size, padding=kernel_size // 2, dtype=dtype)
         self._axis = axis
 
     def _conv_forward(self, input: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
@@ -131,11 +130,10 @@ def _backward(
 
 
 class ImageNorm(torch.nn.GroupNorm):
-    """`hpctrain.nn.image_norm`, for some rows or channels of images. The weights are not initialised."""
+    """`hpctrain.nn.image_norm`, for some rows or channels of images."""
 
     def __init__(self, channels: int, mean: Change, dtype: torch.dtype) -> None:
-        """See there. Weights are on the device "meta"."""
-        super().__init__(1, channels, device="meta", dtype=dtype)
+        super().__init__(1, channels, dtype=dtype)
         self._mean = mean
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:

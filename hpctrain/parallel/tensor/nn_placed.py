@@ -1,7 +1,7 @@
 """Divides the layers of a model of `hpctrain.nn` among ranks, according to placements.
 
-The effect of these layers on complete and divided activations is known: the rules for built-in models, in
-`models.tensor_parallel`, check the placements.
+The effect of these layers on whole and split activations (see `features`) is known, so placements are checked without
+computing anything.
 """
 
 from __future__ import annotations
@@ -23,16 +23,15 @@ from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.activation import GELU, ReLU, Sigmoid, Tanh
 from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.dropout import Dropout
-from hpctrain.nn.layer_spec import LayerSpec
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
-from hpctrain.nn.residual import Residual, SideBySide
+from hpctrain.nn.residual import Beside, Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.same_samples import check_same_samples
+from hpctrain.parallel.tensor.features import Features, after_attention, require_features
 from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
 from hpctrain.parallel.tensor.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
-from hpctrain.parallel.tensor.spec_rules import Activation, gives
 
 Change = Callable[[], object]
 
@@ -57,8 +56,7 @@ class PlacedLayers:
         self._placements = by_layer(placements, dict(_layers(model)))
         self.parts: dict[str, Parts] = {}
         self._changes: list[tuple[Change, Change]] = []  # functions that divide a layer, and that undo this
-        given = self._walk(model, "", None)
-        if given is not None:
+        if self._walk(model, "", None) is not None:
             raise ModelError(
                 "placements: each rank only has some outputs of the model, but the loss needs all: end with "
                 "column(gather=True), or with row()"
@@ -71,47 +69,47 @@ class PlacedLayers:
         assert self._ranks
         return self._ranks
 
-    def _walk(self, layers: Sequential, path: str, given: Activation) -> Activation:
+    def _walk(self, layers: Sequential, path: str, given: Features) -> Features:
         """The output of these layers, given their input."""
-        for position, (name, layer) in enumerate(layers.named_layers()):
-            spec = self._layer_spec(layers, position, f"{path}{name}", layer, given)
-            try:
-                given = gives(spec, given)
-            except ModelError as error:
-                raise ModelError(f'placements: "{path}{name}": {error}') from None
+        for position in range(len(layers.layers)):
+            given = self._output(layers, position, path, given)
         return given
 
-    def _layer_spec(self, layers: Sequential, position: int, name: str, layer: Module, given: Activation) -> LayerSpec:
-        """The spec of a layer for the rules of `models.tensor_parallel`; also records how the layer changes."""
-        placement = self._placements.get(name)
-        if placement is not None:
+    def _output(self, layers: Sequential, position: int, path: str, given: Features) -> Features:
+        """The output of one of these layers; also records how the layer changes."""
+        own_name, layer = layers.named_layers()[position]
+        name = f"{path}{own_name}"
+        prefix = f'placements: "{name}": '
+        if (placement := self._placements.get(name)) is not None:
             if not isinstance(layer, Linear) or not isinstance(placement, (Column, Row)):
                 raise ModelError(f'placements: {placement} does not support "{name}", a {type(layer).__qualname__}')
-            outputs, inputs = layer.weight.value.shape
-            its = parts_of_linear(name, placement, inputs, outputs, self._axis.size, self._axis.rank)
+            rows, columns = layer.weight.value.shape
+            inputs, outputs = parts_of_linear(name, placement, columns, rows, self._axis.size, self._axis.rank)
             gathers = isinstance(placement, Column) and placement.gather
-            split = partial(self._split, layer, *its, gathers)
+            split = partial(self._split, layer, inputs, outputs, gathers)
             self._refuse_tied(name, layer)
             self._changes.append((lambda: layers.replace(position, split()), lambda: layers.replace(position, layer)))
-            for own, parts in parameter_parts(*its, gathers).items():
+            for own, parts in parameter_parts(inputs, outputs, gathers).items():
                 if getattr(layer, own) is not None:
                     self.parts[f"{name}.{own}"] = parts
-            return LayerSpec("split_linear", (*its, gathers))
+            require_features(f"{prefix}split_linear", given, None if inputs.is_whole else inputs)
+            return None if gathers or outputs.is_whole else outputs
         if isinstance(layer, SideBySide):
-            its_layers = enumerate(layer.named_layers())
-            return LayerSpec(
-                "side_by_side",
-                ({own: self._layer_spec(layer, at, f"{name}.{own}", its, given) for at, (own, its) in its_layers},),
-            )
-        if isinstance(layer, Sequential):
-            inner = self._walk(layer, f"{name}.", None if isinstance(layer, Residual) else given)
-            if isinstance(layer, Residual) and inner is not None:
+            found = [self._output(layer, index, f"{name}.", given) for index in range(len(layer.layers))]
+            if any(found) and not all(found):
+                raise ModelError(f"{prefix}only some of its layers return divided activations: place all, or none")
+            return Part.beside([*filter(None, found)]) if any(found) else None
+        if isinstance(layer, (Residual, Beside)):
+            if self._walk(layer, f"{name}.", None) is not None:
                 raise ModelError(f'placements: the branch "{name}" returns divided activations: end it with row()')
-            return LayerSpec("whole" if inner is None else "relu", ())
-        if isinstance(layer, Dropout) and given is not None:
+        elif isinstance(layer, Sequential):
+            return self._walk(layer, f"{name}.", given)
+        if given is None or isinstance(layer, (ReLU, GELU, Tanh, Sigmoid)):
+            return given
+        if isinstance(layer, Dropout):
             self._set(layer, "number", given.number)
-            return LayerSpec("split_dropout", (layer.p, name, given))
-        if isinstance(layer, CausalAttention) and given is not None:
+            return given
+        if isinstance(layer, CausalAttention):
             heads, size = {"heads": layer.heads, "kv_heads": layer.kv_heads}, self._axis.size
             for attribute, number in heads.items():
                 if number % size:
@@ -119,8 +117,10 @@ class PlacedLayers:
                         f'placements: "{name}" has {number} {attribute}, which is not a multiple of tensor={size}'
                     )
                 self._set(layer, attribute, number // size)
-            return LayerSpec("split_attention", tuple(Part.of(its, size, self._axis.rank) for its in heads.values()))
-        return LayerSpec("relu" if isinstance(layer, (ReLU, GELU, Tanh, Sigmoid)) else type(layer).__qualname__, ())
+            of_queries, of_keys = (Part.of(number, size, self._axis.rank) for number in heads.values())
+            return after_attention(f"{prefix}split_attention", given, of_queries, of_keys)
+        require_features(f"{prefix}{type(layer).__qualname__}", given, None)
+        return None
 
     def _refuse_tied(self, name: str, layer: Linear) -> None:
         own = {its for _, its in layer.named_parameters()}

@@ -16,15 +16,12 @@ from hpctrain.parallel.domain.torch_layers import DomainConv2d
 
 
 class SplitConv2d(DomainConv2d):
-    """A convolution of which each rank of the tensor axis has some channels. The weights are not initialised."""
+    """A convolution of which each rank of the tensor axis has some channels."""
 
     def __init__(
         self, axis: TensorAxis, domain: DomainAxis, inputs: Part, outputs: Part, kernel_size: int, dtype: torch.dtype
     ) -> None:
-        """`inputs` and `outputs`: the channels of this rank; one of the two has all.
-
-        Weights are on the device "meta".
-        """
+        """`inputs` and `outputs`: the channels of this rank; one of the two has all."""
         super().__init__(domain, inputs.size, outputs.size, kernel_size, dtype)
         self._before, self._after = axis.around_linear(inputs, outputs, gathers=False)
         self._sums = not inputs.is_whole

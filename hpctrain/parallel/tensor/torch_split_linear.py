@@ -81,10 +81,10 @@ class SplitLinear(torch.nn.Linear):
     _is_transposed = False
 
     def __init__(self, axis: TensorAxis, inputs: Part, outputs: Part, *, gathers: bool, dtype: torch.dtype) -> None:
-        """See `hpctrain.parallel.tensor.nn_split_linear`; weights are on the device "meta"."""
-        super().__init__(inputs.size, outputs.size, bias=False, device="meta", dtype=dtype)
+        """See `hpctrain.parallel.tensor.nn_split_linear`."""
+        super().__init__(inputs.size, outputs.size, bias=False, dtype=dtype)
         num_biases = outputs.length if gathers else outputs.size
-        self.bias = torch.nn.Parameter(torch.empty(num_biases, device="meta", dtype=dtype))
+        self.bias = torch.nn.Parameter(torch.empty(num_biases, dtype=dtype))
         self._place(axis, inputs, outputs, gathers)
 
     def _place(self, axis: TensorAxis, inputs: Part, outputs: Part, gathers: bool) -> None:

@@ -91,7 +91,6 @@ def test_a_rank_needs_memory_for_its_own_blocks_alone(library: str) -> None:
 import resource, numpy, {library}
 from hpctrain.job.settings import Model
 from hpctrain.models.build import nn_blocks, torch_blocks
-import hpctrain.models.{"torch" if library == "torch" else "nn"}_layers
 settings = Model(kind="mlp", hidden=[2**10, 2**10, 2**17, 2**17])
 sizes = dict(input_shape=(8,), num_outputs=4, seed=0, dtype="float32")
 blocks = torch_blocks(settings, **sizes) if {library!r} == "torch" else nn_blocks(settings, numpy, **sizes)

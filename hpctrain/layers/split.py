@@ -1,0 +1,113 @@
+"""Splits a model of layer records among the ranks of the domain, tensor and experts axes, by the rules of its layers.
+
+On the domain axis each rank has some rows (`layout.slabs`) of the images and of all activations computed from them,
+until `flatten` exchanges rows for whole samples. For tokens the rows are positions, and each rank keeps its own to the
+end. With sequence parallelism, the ranks of the tensor axis keep only their positions between the layers that they
+split by features (see `nn.tensor_axis`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from operator import mul
+
+from hpctrain.errors import ModelError
+from hpctrain.layers.conv import ConvSpec
+from hpctrain.layers.embedding import EmbeddingSpec
+from hpctrain.layers.reshape import FlattenSpec
+from hpctrain.layers.spec import LayerSpec, PositionSplit, RowSplit, Shape, split_features, split_rows
+from hpctrain.layout.parts import Part
+from hpctrain.layout.slabs import WHOLE, DomainPart, slabs
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.without_communication import Axes
+from hpctrain.parallel.tensor.features import Features, require_gathered
+
+
+@dataclass(frozen=True)
+class SplitModel:
+    """One rank's part of a model: its layers, its part of each sample, and the classes whose logits it returns."""
+
+    layers: Sequence[LayerSpec]
+    domain: DomainPart
+    classes: Features
+
+
+def split_model(layers: Sequence[LayerSpec], input_shape: Shape, axes: Axes) -> SplitModel:
+    """This rank's part, for samples of `input_shape`. Raises ModelError if the ranks cannot divide the model."""
+    domain, tensor, experts = axes
+    first, part, given = layers[0], WHOLE, None
+    if domain.size > 1 and isinstance(first, EmbeddingSpec):
+        layers, part = _split_tokens(layers, input_shape[0], first.width, domain)
+    elif domain.size > 1:
+        layers, part = _split_images(layers, input_shape, domain)
+    if tensor.positions:
+        layers = _split_sequence(layers, tensor)
+    if tensor.size > 1 and tensor.features:
+        if tensor.features < tensor.size:
+            raise ModelError(
+                f"data.partition=feature with parallel.tensor={tensor.size}: a sample has only {tensor.features} "
+                f"numbers, so some ranks would have none: use parallel.tensor={tensor.features} or less"
+            )
+        given = Part.of(tensor.features, tensor.size, tensor.rank)
+        part = replace(part, features=given.ranges[0])
+    # The logits of tokens stay split like their vectors: together they may be larger than the rest of the model.
+    gathers = not isinstance(first, EmbeddingSpec)
+    layers, classes = split_features(layers, tensor, input_shape, given, gathers=gathers)
+    if gathers:
+        require_gathered(layers[-1].kind, classes)
+    if experts.size > 1:
+        layers = [layer.split_experts(experts) for layer in layers]
+    return SplitModel(layers, part, classes)
+
+
+def _split_images(layers: Sequence[LayerSpec], shape: Shape, axis: DomainAxis) -> tuple[list[LayerSpec], DomainPart]:
+    if not any(isinstance(layer, ConvSpec) for layer in layers):
+        raise ModelError(
+            f"parallel.domain={axis.size}: this model has no images or sequences that could be divided among ranks: "
+            'use model.kind="cnn", "unet" or "transformer", or parallel.data'
+        )
+    strides = [stride for layer in layers for stride in layer.row_strides()]
+    height, grain = shape[-2], int(max([1, *accumulate(strides, mul)]))  # the most rows that become one row
+    if height < axis.size * grain:
+        fewest = f", of which the model makes {height // grain}, one of {grain}" if grain > 1 else ""
+        raise ModelError(
+            f"parallel.domain={axis.size}: an image has {height} rows{fewest}, but each rank needs at least one: use "
+            f"parallel.domain={max(height // grain, 1)} or less, or larger images"
+        )
+    split = RowSplit(axis.rank, tuple(slabs(height, axis.size, grain)))
+    # The loss of a model that returns fields takes rows, so a last `flatten` exchanges nothing.
+    end = len(layers) - isinstance(layers[-1], FlattenSpec)
+    own, output = split_rows(layers[:end], split)
+    return [*own, *layers[end:]], DomainPart(axis.rank, axis.size, split.own, height, gives_rows=output is not None)
+
+
+def _split_tokens(
+    layers: Sequence[LayerSpec], length: int, width: int, axis: DomainAxis
+) -> tuple[list[LayerSpec], DomainPart]:
+    if length < axis.size:
+        raise ModelError(
+            f"parallel.domain={axis.size}: a sequence has {length} positions, but each rank needs at least one: use "
+            f"parallel.domain={length} or less, or a larger data.context"
+        )
+    split = PositionSplit(axis.rank, tuple(slabs(length, axis.size, 1)), width)
+    part = DomainPart(axis.rank, axis.size, split.own, length, width_axes=0, gives_rows=True)
+    return [layer.split_domain_positions(split) for layer in layers], part
+
+
+def _split_sequence(layers: Sequence[LayerSpec], axis: TensorAxis) -> list[LayerSpec]:
+    first, size = layers[0], axis.size
+    asked = f"parallel.sequence_parallel with parallel.tensor={size}"
+    if not isinstance(first, EmbeddingSpec):
+        raise ModelError(f'{asked} only works with model.kind="transformer": omit parallel.sequence_parallel')
+    if axis.positions % size:
+        raise ModelError(
+            f"{asked}: the {axis.positions} positions are not a multiple of {size}: use "
+            f"data.context={axis.positions // size * size or size}, or omit parallel.sequence_parallel"
+        )
+    if first.num_tokens < size:
+        raise ModelError(f"{asked}: there are only {first.num_tokens} tokens: omit parallel.sequence_parallel")
+    split = PositionSplit(axis.rank, tuple(slabs(axis.positions, size, 1)), first.width)
+    return [layer.split_sequence(split) for layer in layers]

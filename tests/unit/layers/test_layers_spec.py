@@ -1,0 +1,64 @@
+"""What happens to a layer that lacks a rule or a way to be built."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.layers.builder import NnBuilder, TorchBuilder
+from hpctrain.layers.conv import ConvSpec
+from hpctrain.layers.embedding import EmbeddingSpec
+from hpctrain.layers.linear import LinearSpec
+from hpctrain.layers.spec import LayerSpec
+from hpctrain.layers.split import split_model
+from hpctrain.nn.activation import Tanh
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.module import Module
+from hpctrain.nn.tensor_axis import TensorAxis
+
+
+class OnlyNnSpec(LayerSpec):
+    def build_nn(self, builder: NnBuilder) -> Module:
+        return Tanh(builder.xp)
+
+
+@dataclass(frozen=True)
+class NoRulesSpec(OnlyNnSpec):
+    def build_torch(self, builder: TorchBuilder) -> torch.nn.Module:
+        return torch.nn.Tanh()
+
+
+def test_both_engines_are_required() -> None:
+    with pytest.raises(TypeError, match="build_torch"):
+        OnlyNnSpec()
+
+
+@pytest.mark.parametrize(
+    ("first", "shape", "domain", "tensor", "message"),
+    [
+        (LinearSpec(4, 4), (4,), 1, TensorAxis(0, 2), "no_rules needs whole activations, but gets features 0-1 of 4"),
+        (ConvSpec(1, 4, 3), (1, 4, 4), 2, TensorAxis(), "parallel.domain=2: no_rules needs all rows of an image"),
+        (EmbeddingSpec(5, 4), (4,), 2, TensorAxis(), "parallel.domain=2: no_rules needs all positions"),
+        (EmbeddingSpec(5, 4), (4,), 1, TensorAxis(0, 2, positions=4), "no_rules needs all .* omit parallel.sequence"),
+    ],
+)
+def test_a_missing_rule_is_refused_by_name(
+    first: LayerSpec, shape: tuple[int, ...], domain: int, tensor: TensorAxis, message: str
+) -> None:
+    with pytest.raises(ModelError, match=message):
+        split_model([first, NoRulesSpec()], shape, (DomainAxis(0, domain), tensor, ExpertAxis()))
+
+
+def test_a_convolution_stays_whole_before_a_layer_without_a_rule() -> None:
+    layers = [ConvSpec(1, 4, 3), NoRulesSpec(), ConvSpec(4, 1, 3)]
+    assert split_model(layers, (1, 4, 4), (DomainAxis(), TensorAxis(0, 2), ExpertAxis(0, 2))).layers == layers
+
+
+def test_a_whole_linear_layer_cannot_take_some_positions() -> None:
+    axes = DomainAxis(), TensorAxis(0, 2, positions=4), ExpertAxis()
+    with pytest.raises(ModelError, match="linear has fewer outputs than ranks"):
+        split_model([EmbeddingSpec(5, 4), LinearSpec(4, 1)], (4,), axes)
