@@ -95,7 +95,7 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
 
     nodes = NodeModel(num_ranks // num_nodes, link_of(link))
     Plan.fit(job.parallel, num_ranks, [rank // nodes.ranks_per_node for rank in range(num_ranks)])
-    check_threads(job)
+    check_threads(job.run.threads, job.model.engine)
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
     if job.parallel.strategy == "auto":

@@ -114,7 +114,7 @@ def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:
     request = parse(given.job)
     job = load_continued(request.job, _of_first_element(request.overrides, given.array), by_mpi=True).job
     refuse_credentials(request.overrides, "a batch script")
-    gpus = num_gpus(given.gpus_per_node, job, site)
+    gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
     ranks = given.ranks_per_node or gpus or 1
     overrides = [setting for setting in request.overrides if not setting.startswith("run.dir=")]
     batch = SlurmResources(
@@ -135,7 +135,7 @@ def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:
         log=str(log_pattern(job.run.name, given.array, site)),
         snapshot=given.snapshot,
     )
-    check(batch, job)
+    check(batch, job.run, job.parallel)
     _ask_as_ranks_do(job, batch, site)
     return batch
 

@@ -69,6 +69,11 @@ class Job(Section):
         return self.model.kind in ("cnn", "unet", "rnn", "lstm") and not self.model.factory
 
     @property
+    def needs_gpus(self) -> bool:
+        """Whether it cannot compute on the CPU."""
+        return self.run.device == "cuda" or self.model.engine == "cupy"
+
+    @property
     def reads_text(self) -> bool:
         """Whether samples are rows of tokens, each with the next byte of a text as its target."""
         return self.data.source in ("text", "stdlib")

@@ -161,7 +161,7 @@ def _stage(job: Job, world: World) -> StagedCopies:
     from hpctrain.launch.stage.imports import import_from
     from hpctrain.launch.stage.stage import Roots, stage
 
-    staged = stage(world.comm, job.run, Roots.of(job))
+    staged = stage(world.comm, job.run, Roots.of(job.data, job.model.engine))
     # runs after functions registered later, because torch may import more modules at the end
     atexit.register(staged.release)
     import_from(staged.local)

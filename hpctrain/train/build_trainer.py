@@ -20,6 +20,7 @@ from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, SettingsError, StoreUnavailableError
 from hpctrain.job.describe import nearest
+from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
@@ -39,7 +40,7 @@ from hpctrain.train.engines.build_engine import as_learned, build_engine, import
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.free_memory import Room
 from hpctrain.train.forecast.memory_check import agreed_room, check_threads, size_check
-from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, num_accumulated, time_model
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.resume import position_keys
 from hpctrain.train.timing.step_timer import StepTimer
@@ -90,14 +91,14 @@ def build_trainer(
     startup.end("data")
     # The import of torch takes a different time on each rank: a rank that fails waits for the others, and all fail
     # together.
-    ranks.each(partial(check_threads, job))
+    ranks.each(partial(check_threads, job.run.threads, job.model.engine))
     ranks.each(lambda: import_library(job.model.engine))
     startup.end("import")
     choice = expected = None
     if job.parallel.strategy == "auto":
         from hpctrain.train.forecast.choose_strategy import choose_together
 
-        choice = choose_together(job, data, group, size_check(job, data.train, mesh, agreed_room(job, group)))
+        choice = choose_together(job, data, group, size_check(job, data.train, mesh, agreed_room(job.parallel, group)))
         job, expected = choice.taken.job, choice.taken.step
         if mesh != (mesh := Plan.fit(job.parallel, group.size)):
             Plan.close_axes(axes, group)
@@ -116,7 +117,7 @@ def build_trainer(
         job.parallel,
         axes=axes,
         algorithm=job.comm.algorithm,
-        accumulate_batches=num_accumulated(job, group.size, len(data.train)),
+        accumulate_batches=num_accumulated(job.training, group.size, len(data.train)),
         bucket_bytes=job.comm.bucket_bytes,
         seed=job.run.seed,
         micro_batches=micro_batches,
@@ -166,13 +167,16 @@ def build_trainer(
         "cut": plan.parts_checksum(distribution.trained),
         "nodes": plan.nodes_of_state(),
         "data": {**data.fingerprint},
-        **position_keys(job, batch_size, len(data.train)),
+        **position_keys(job.data, job.run.seed, job.optimizer.name, batch_size, len(data.train)),
         **(cut.state() if cut else {}),
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_open else {}),
     }
     train_loader = loader(**_share(data.train, plan))
     trainer = Trainer(
-        job=job,
+        training=job.training,
+        schedule=job.schedule,
+        lr=job.optimizer.lr,
+        parallel=job.parallel,
         distribution=distribution,
         engine=engine,
         data=data,
@@ -182,6 +186,7 @@ def build_trainer(
         saver=CheckpointSaver(job.checkpoint, run_dir.storage, distribution, state),
         stop_signal=lambda: stop.signal.name if stop.signal else None,
         timer=timer,
+        has_perplexity="perplexity" in metrics_of(job),
         expected=expected,
         balance=Balance(plan, train_loader, batch_size, timer) if is_measured else None,
         retries=retries if is_remote else None,
@@ -215,12 +220,18 @@ def _build_engine(
     """
     tensor, domain = tensor_axis(axes["tensor"], job.parallel.tensor_communication), domain_axis(axes["domain"])
     experts = expert_axis(axes["experts"])
-    fits = size_check(job, data.train, Plan.fit(job.parallel, group.size), agreed_room(job, group))
+    fits = size_check(job, data.train, Plan.fit(job.parallel, group.size), agreed_room(job.parallel, group))
     blocks = ranks.each(lambda: open_blocks(job, data, tensor, domain, experts, ranks, fits))
-    cut = cut_model(job, data, blocks, group, axes, before)
+
+    def time() -> ModelTimings:
+        from hpctrain.train.forecast.step_forecast import time_model
+
+        return time_model(job, data, blocks, group)
+
+    cut = cut_model(job.training, job.parallel, data, blocks, group, axes, before, time)
     timings, expected = cut.timings if cut else None, None
     if job.run.forecast and not timings and not is_timed:
-        timings = time_model(job, data, blocks, group)
+        timings = time()
     if timings:
         from hpctrain.train.forecast.step_forecast import forecast_run
 

@@ -16,7 +16,7 @@ from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.formatting import listed
 from hpctrain.job.record import JobRecord
-from hpctrain.job.settings import Data, Job
+from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
@@ -27,6 +27,7 @@ from hpctrain.train.trainer import Trainer
 
 log = logging.getLogger("hpctrain")
 
+_POSITION = ("seed", "batch_size", "samples", "shuffle", "split_seed", "test_fraction", "optimizer")
 _PREPARED_BY = (
     "features",
     "categories",
@@ -63,43 +64,48 @@ def find_checkpoint(resume: str, run_dir: RunDir, comm: Communicator) -> tuple[C
     return checkpoint, tuple(problems)
 
 
-def job_to_continue(job: Job, record: JobRecord | None, checkpoint: Checkpoint, comm: Communicator) -> Job:
-    """The job, with settings for the rules of the first release if that wrote the checkpoint. All ranks.
+def first_release_settings(
+    data: Data, optimizer: Optimizer, record: JobRecord | None, checkpoint: Checkpoint, comm: Communicator
+) -> dict[str, Data | Optimizer]:
+    """The sections that change to follow the rules of the first release, if that wrote the checkpoint. All ranks.
 
     Such a checkpoint does not say how data were prepared, so this is compared with the record. Raises InputError.
     """
     if not _is_of_first_release(checkpoint):
-        return job
+        return {}
 
-    def adapted() -> Job:
-        now = job.model_copy(update={"data": as_first_release(job.data)})
+    def adapted() -> dict[str, Data | Optimizer]:
+        now = as_first_release(data)
         if record is None:
-            decay = {"weight_decay": 0.0} if job.optimizer.weight_decay == "auto" else {}
-            return now.model_copy(update={"optimizer": job.optimizer.model_copy(update=decay)})
-        before = as_first_release(record.job().data.model_copy(update={"path": job.data.path}))
-        _check_position(before.model_dump(), _prepared_by(now.data))
-        return now
+            decay = {"weight_decay": 0.0} if optimizer.weight_decay == "auto" else {}
+            return {"data": now, "optimizer": optimizer.model_copy(update=decay)}
+        before = as_first_release(record.job().data.model_copy(update={"path": data.path}))
+        _check_position(before.model_dump(), _prepared_by(now))
+        return {"data": now}
 
     ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
-    found = ranks.collect(lambda: None if comm.rank else adapted())[0]  # only one rank reads the files
-    assert found is not None
-    return found.model_copy(update={"run": job.run})  # device and threads may differ between ranks
+    return ranks.collect(lambda: {} if comm.rank else adapted())[0]  # only one rank reads the files
 
 
 def _is_of_first_release(checkpoint: Checkpoint) -> bool:
     return "data" not in checkpoint.state  # the fingerprint
 
 
-def resume(job: Job, trainer: Trainer, checkpoint: Checkpoint) -> tuple[str, ...]:
-    """Continue the run of a checkpoint with this trainer; returns notes for the user. All ranks."""
-    _check_position(checkpoint.state, position_keys(job, trainer.batch_size, len(trainer.data.train)))
-    if job.data.changed == "refuse" and _is_of_first_release(checkpoint):
+def resume(
+    trainer: Trainer, checkpoint: Checkpoint, *, changed: str = "refuse", is_newest: bool = False
+) -> tuple[str, ...]:
+    """Continue the run of a checkpoint with this trainer; returns notes for the user. All ranks.
+
+    `changed`: the setting data.changed. `is_newest`: see `Trainer.start_at`.
+    """
+    now = trainer.saver.state
+    _check_position(checkpoint.state, {key: now[key] for key in (*_POSITION, *_PREPARED_BY) if key in now})
+    if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)
-    elif job.data.changed == "refuse":
+    elif changed == "refuse":
         _check_data(checkpoint.state["data"], trainer.data.fingerprint)
-    notes = load(checkpoint, trainer.distribution, job.parallel.strategy)
-    epoch = checkpoint.state.get("epoch", {})
-    trainer.start_at(checkpoint.step, epoch, is_newest=job.run.resume == "auto")
+    notes = load(checkpoint, trainer.distribution, trainer.parallel.strategy)
+    trainer.start_at(checkpoint.step, checkpoint.state.get("epoch", {}), is_newest=is_newest)
     log.info("continues from %s", checkpoint.path)
     return notes
 
@@ -156,23 +162,14 @@ class StateOfKind:
         return self._checkpoint.read(f"{self._kind}/{name}", slices)
 
 
-def position_keys(job: Job, batch_size: int, num_samples: int) -> dict[str, Any]:
+def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_samples: int) -> dict[str, Any]:
     """Settings that must not change when a run is resumed.
 
     Otherwise a step number would mean another position in the data, or weights would get other inputs than they were
     trained with.
     """
-    data = job.data
-    return {
-        "seed": job.run.seed,
-        "batch_size": batch_size,
-        "samples": num_samples,
-        "shuffle": data.shuffle,
-        "split_seed": data.split_seed,
-        "test_fraction": data.test_fraction,
-        "optimizer": job.optimizer.name,
-        **_prepared_by(data),
-    }
+    position = seed, batch_size, num_samples, data.shuffle, data.split_seed, data.test_fraction, optimizer
+    return {**dict(zip(_POSITION, position, strict=True)), **_prepared_by(data)}
 
 
 def _prepared_by(data: Data) -> dict[str, Any]:

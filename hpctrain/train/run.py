@@ -37,7 +37,7 @@ from hpctrain.train.callbacks.pipeline_grid import draw
 from hpctrain.train.callbacks.progress import progress
 from hpctrain.train.callbacks.rank_log import RankLog, log_file
 from hpctrain.train.outage import GIVEN_UP, earlier_summary, without_progress
-from hpctrain.train.resume import find_checkpoint, job_to_continue, resume
+from hpctrain.train.resume import find_checkpoint, first_release_settings, resume
 from hpctrain.train.summary import as_it_ended, make_summary, run_info
 from hpctrain.train.timing.pipeline_bubble import find_bubble
 from hpctrain.train.timing.step_timer import StepTimer
@@ -75,25 +75,24 @@ def run_job(session: Session) -> str:
         startup.end("run_dir")
         trace = Trace() if session.job.run.trace else None
         timer = StepTimer(group.traffic, trace)
-        checkpoint, notes = find_checkpoint(session.job.run.resume, run_dir, group.comm)
-        notes += (*session.notes, *notes_on_unused(session.job))
-        if checkpoint is not None:
-            session.job = job_to_continue(session.job, session.record, checkpoint, group.comm)
         asked = session.job
-        startup.end("resume")
-        trainer = build_trainer(
-            session.job, session.world, session.staged, run_dir, stop, timer, session.note, checkpoint
-        )
-        session.job = trainer.job  # with the settings that were chosen automatically
+        checkpoint, notes = find_checkpoint(asked.run.resume, run_dir, group.comm)
+        notes += (*session.notes, *notes_on_unused(asked))
         if checkpoint is not None:
-            notes += resume(session.job, trainer, checkpoint)
+            adapted = first_release_settings(asked.data, asked.optimizer, session.record, checkpoint, group.comm)
+            asked = session.job = asked.model_copy(update=adapted)
+        startup.end("resume")
+        trainer = build_trainer(asked, session.world, session.staged, run_dir, stop, timer, session.note, checkpoint)
+        session.job = asked.model_copy(update={"parallel": trainer.parallel})  # with what was chosen automatically
+        if checkpoint is not None:
+            notes += resume(trainer, checkpoint, changed=asked.data.changed, is_newest=asked.run.resume == "auto")
         startup.end("resume")
         session.owns_summary = True
         _describe(session, asked, run_dir, trainer.data.preparation)
         session.callbacks = trainer.callbacks = _callbacks(session, run_dir)
         startup.end("run_dir")
         notes = (*session.staged.notes, *trainer.plan.notes, *trainer.data.report, *notes)
-        info = run_info(trainer, session.world, run_dir, notes)
+        info = run_info(asked.run.name, asked.model, trainer, session.world, run_dir, notes)
         if group.rank == 0:
             write_json(run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
         for callback in trainer.callbacks:
@@ -216,7 +215,7 @@ def _callbacks(session: Session, run_dir: RunDir) -> Sequence[Callback]:
     run = session.job.run
     console = progress(run.progress, run.log_every)
     metrics = Metrics(run_dir.metrics, run.log_every)
-    others = exports(session.job, run_dir, session.note)
+    others = exports(run, session.job.model_dump(), run_dir, session.note)
     curves = [Curves(run_dir.metrics, run_dir.curves, note=session.note)] if run.curves else []
     return (metrics, console, RankLog(log), *others, *curves)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from hpctrain.comm.rank_ranges import ranges
+from hpctrain.job.settings import Model
 from hpctrain.launch.environment import slurm_job_id
 from hpctrain.launch.startup import slowest
 from hpctrain.launch.world import World
@@ -20,15 +21,17 @@ from hpctrain.train.trainer import Trainer
 _MOST_PLACES = 4  # maximum number of places in a line
 
 
-def run_info(trainer: Trainer, world: World, run_dir: RunDir, notes: tuple[str, ...]) -> RunInfo:
+def run_info(
+    name: str, model: Model, trainer: Trainer, world: World, run_dir: RunDir, notes: tuple[str, ...]
+) -> RunInfo:
     """The facts about a run that are known before its first step. `notes` are for the user. All ranks."""
-    job, plan = trainer.job, trainer.plan
-    kind = job.model.factory or job.model.kind
+    plan = trainer.plan
+    kind = model.factory or model.kind
     num_weights = trainer.distribution.num_weights()
-    mesh = describe_mesh(Plan.fit(job.parallel, world.group.size), world.group.topology.nodes)
-    schedule = f"{job.parallel.schedule}, {plan.accumulation.num_micro_batches} micro-batches in each replica"
+    mesh = describe_mesh(Plan.fit(trainer.parallel, world.group.size), world.group.topology.nodes)
+    schedule = f"{trainer.parallel.schedule}, {plan.accumulation.num_micro_batches} micro-batches in each replica"
     return RunInfo(
-        name=job.run.name,
+        name=name,
         run_dir=run_dir.path,
         world_size=world.group.size,
         num_nodes=world.group.num_nodes,
@@ -37,7 +40,7 @@ def run_info(trainer: Trainer, world: World, run_dir: RunDir, notes: tuple[str, 
         library=world.group.comm.library,
         device=trainer.engine.device,
         strategy=trainer.plan.gradient_sync.description,
-        model=f"{kind}, {num_weights:,} weights, {job.training.dtype}, {job.model.engine}",
+        model=f"{kind}, {num_weights:,} weights, {trainer.training.dtype}, {model.engine}",
         num_weights=num_weights,
         data=trainer.data.summary,
         batch_size=trainer.batch_size,
@@ -83,8 +86,8 @@ def make_summary(trainer: Trainer, world: World, info: RunInfo, bubble: Bubble |
     return {
         "world_size": world.group.size,
         "num_nodes": world.group.num_nodes,
-        "mesh": dict(Plan.fit(trainer.job.parallel, world.group.size).axes),
-        "strategy": trainer.job.parallel.strategy,
+        "mesh": dict(Plan.fit(trainer.parallel, world.group.size).axes),
+        "strategy": trainer.parallel.strategy,
         "steps": trainer.step,
         "epochs": trainer.step / trainer.train_loader.batches_per_epoch,
         "batch_size": trainer.batch_size,
@@ -124,16 +127,16 @@ def _forecast(trainer: Trainer, totals: Mapping[str, Any], num_steps: int) -> Ma
     The forecast for a step is compared with the median of `num_steps` steps, or with their mean for strategies that
     average only in some steps.
     """
-    job, step = trainer.job, trainer.expected
+    step = trainer.expected
     if step is None:
         return {"forecast": None, "block_costs": None}
     from hpctrain.costs.strategy import AVERAGE_NOW_AND_THEN
     from hpctrain.train.forecast.step_forecast import timed_model
 
     measured = totals["step_seconds"]["median"]
-    if job.parallel.strategy in AVERAGE_NOW_AND_THEN and num_steps:
+    if trainer.parallel.strategy in AVERAGE_NOW_AND_THEN and num_steps:
         measured = totals["train_seconds"] / num_steps
     return {
         "forecast": {"step_seconds": step.seconds, "interval_seconds": step.interval, "measured_seconds": measured},
-        "block_costs": timed_model(job, step, trainer.plan.world.num_nodes).to_json(),
+        "block_costs": timed_model(trainer.training, step, trainer.plan.world.num_nodes).to_json(),
     }

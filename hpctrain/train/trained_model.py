@@ -25,7 +25,7 @@ from hpctrain.data.sources.csv_cells import as_numbers
 from hpctrain.data.sources.names import shown
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Model
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
@@ -184,9 +184,7 @@ def load_model(run: str | Path = "") -> TrainedModel:
         "dtype": job.training.dtype,
     }
     load = _load_torch if job.model.engine == "torch" else _load_nn
-    module, compute = load(
-        job.model_copy(update={"model": job.model.model_copy(update={"noise": 0.0})}), checkpoint, sizes
-    )
+    module, compute = load(job.model.model_copy(update={"noise": 0.0}), checkpoint, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = sample_shape, target_shape, channels_last
     return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, draw)
@@ -286,10 +284,10 @@ def _generator(module: Any, engine: str) -> Callable[[np.ndarray, int], np.ndarr
     return draw_by_torch
 
 
-def _load_torch(job: Job, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
+def _load_torch(model: Model, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
     import torch
 
-    module = build_torch(job.model, **sizes).eval()
+    module = build_torch(model, **sizes).eval()
     module.load_state_dict(
         {name: torch.from_numpy(checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")}
     )
@@ -301,8 +299,8 @@ def _load_torch(job: Job, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tupl
     return module, compute
 
 
-def _load_nn(job: Job, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
-    module = build_nn(job.model, np, **sizes)
+def _load_nn(model: Model, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
+    module = build_nn(model, np, **sizes)
     module.eval()
     for name, parameter in module.named_parameters():
         parameter.value[...] = checkpoint.read(f"model/{name}")

@@ -18,8 +18,7 @@ from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.data.open import OpenedData
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.metrics import metrics_of
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Parallel, Schedule, Training
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
@@ -46,7 +45,10 @@ class Trainer:
     """One run, from its first step to its end. All ranks create one, and call `run`.
 
     Attributes:
-        job: the settings.
+        training: its length, and when it evaluates.
+        schedule: of the learning rate.
+        lr: the learning rate that the schedule scales.
+        parallel: the settings of `distribution`, with those that were chosen automatically.
         distribution: how ranks divide the work; it is already applied to the engine's model.
         engine: model and optimizer.
         data: the training and test data.
@@ -55,6 +57,7 @@ class Trainer:
         batch_size: of the global batch.
         saver: writes the checkpoints.
         stop_signal: name of the signal that asked this rank to stop; None if there was none.
+        has_perplexity: whether the exponential of the loss is reported.
         expected: the forecast for a step; None if the model was not timed.
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
         retries: of remote data, whose loaders defer their errors; None: all data are local.
@@ -64,7 +67,10 @@ class Trainer:
         read_error: why ranks have stopped, if it was for remote data; the same on all.
     """
 
-    job: Job
+    training: Training
+    schedule: Schedule
+    lr: float
+    parallel: Parallel
     distribution: Distribution
     engine: Engine
     data: OpenedData
@@ -74,6 +80,7 @@ class Trainer:
     saver: CheckpointSaver
     stop_signal: Callable[[], str | None]
     timer: StepTimer
+    has_perplexity: bool = False
     expected: MeshStep | None = None
     balance: Balance | None = None
     retries: Retries | None = None
@@ -87,7 +94,6 @@ class Trainer:
     def __post_init__(self) -> None:
         self._evaluated_step = -1
         self._epoch_sums = MetricSums.zero(self.engine.metrics)
-        self._has_perplexity = "perplexity" in metrics_of(self.job)
         self._meeting: int | None = None  # the step at whose end all ranks meet
         self._votes = Votes()  # votes of all ranks: what to do when they meet
         self._num_skipped = 0  # number of consecutive skipped steps
@@ -114,7 +120,7 @@ class Trainer:
     @property
     def total_steps(self) -> int:
         """Steps of the whole job, including those of earlier runs."""
-        return self.job.training.max_steps or self.job.training.epochs * self.train_loader.batches_per_epoch
+        return self.training.max_steps or self.training.epochs * self.train_loader.batches_per_epoch
 
     @property
     def epoch(self) -> int:
@@ -210,9 +216,7 @@ class Trainer:
         self._note_stop()
 
     def _run_step(self, batch: Batch) -> bool:
-        rate = learning_rate(
-            self.job.schedule, self.job.optimizer.lr, self.step, self.total_steps, self.plan.num_replicas
-        )
+        rate = learning_rate(self.schedule, self.lr, self.step, self.total_steps, self.plan.num_replicas)
         mine = Votes(stop=self.stop_signal() is not None or self._unread is not None, save=self.saver.is_due_by_time())
         agreed = train_step(self.engine, self.distribution, batch, rate, self.timer, mine)
         if agreed.is_finite:
@@ -264,7 +268,7 @@ class Trainer:
         else:
             with self.plan.weight_sync.materialized():
                 error = name_non_finite(self.engine, self.plan, batch, self.step + 1)
-        if self.job.training.on_nan == "stop":
+        if self.training.on_nan == "stop":
             error.args = (f"{error}. {ADVICE}, or training.on_nan=skip",)
             raise error
         self._num_skipped += 1
@@ -302,10 +306,10 @@ class Trainer:
     def _means(self, sums: MetricSums) -> dict[str, float]:
         """The mean of each metric; the perplexity is computed from one of them."""
         means = sums.means()
-        return {**means, "perplexity": float(np.exp(means["loss"]))} if self._has_perplexity else means
+        return {**means, "perplexity": float(np.exp(means["loss"]))} if self.has_perplexity else means
 
     def _evaluation_is_due(self) -> bool:
-        every = self.job.training.evaluate_every
+        every = self.training.evaluate_every
         ended = self.step % self.train_loader.batches_per_epoch == 0
         return bool(every) and ended and self.epoch % every == 0
 

@@ -86,6 +86,14 @@ OTHER_MEANINGS = {"all_reduce", "central", "gossip"}  # that these names have to
 WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_table", "hpctrain.compat.horovod.keras"}
 ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
+OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
+    *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
+    *("train.build_trainer", "train.engines.build_engine"),  # give each component its sections
+    *("train.preflight", "train.forecast.memory_check"),  # check one, and name its settings in messages
+    *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
+    *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
+    *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several
+}
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too
 
 
@@ -269,6 +277,17 @@ def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
                 case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=name):
                     if name in strategies:
                         yield f"{module.name}:{node.lineno}: {name} is for Plan.build to choose: ask its protocol"
+
+
+def components_take_their_own_settings(codebase: Codebase) -> Iterator[str]:
+    """Outside `job/` only OF_WHOLE_JOBS name `Job`, also in annotations: a signature shows what a component reads."""
+    for module in codebase.modules:
+        if module.subpackage == "job" or (module.name.partition(".")[2] or "__init__") in OF_WHOLE_JOBS:
+            continue
+        for node in ast.walk(module.tree):
+            match node:
+                case ast.alias(name="Job") | ast.Attribute(attr="Job"):
+                    yield f"{module.name}:{node.lineno}: take sections of the settings or values, not the whole Job"
 
 
 def modules_say_what_they_are(codebase: Codebase) -> Iterator[str]:

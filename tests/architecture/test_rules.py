@@ -24,6 +24,7 @@ RULES = [
     rules.the_loop_names_no_strategy,
     rules.strategies_are_named_in_three_files,
     rules.a_librarys_model_names_no_strategy,
+    rules.components_take_their_own_settings,
     rules.modules_say_what_they_are,
 ]
 
@@ -47,6 +48,8 @@ def test_the_rules_see_the_package(codebase: Codebase) -> None:
 
 ADAPTER = "parallel.adapters.torch_trainable"
 BAD = [
+    (rules.components_take_their_own_settings, "train.trainer", "from hpctrain.job.settings import Job as Settings"),
+    (rules.components_take_their_own_settings, "train.trainer", "def f(job: settings.Job): ..."),
     (rules.output_is_printable, "layout.blocks", "print(name)"),
     (rules.output_is_printable, "layout.blocks", "import sys\nsys.stderr.write(name)"),
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "from hpctrain.comm import mpi"),

@@ -187,7 +187,7 @@ def test_a_model_that_cannot_be_timed_is_planned_from_its_shapes(capsys: pytest.
 
 
 def test_a_long_timing_must_be_asked_for(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpctrain.train.forecast.size_forecast._MOST_WEIGHTS", 1000)
+    monkeypatch.setattr("hpctrain.train.forecast.memory_check._MOST_WEIGHTS", 1000)
     from_shapes, timed = plan(capsys, *MLP), plan(capsys, *MLP, "run.forecast=true")
     assert any(name.endswith("set run.forecast=true") for name in from_shapes)
     assert "samples a second" in timed

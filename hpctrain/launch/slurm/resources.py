@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem, InputError, MeshError, SettingsError
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Parallel, Run
 from hpctrain.launch.slurm.site import Site
 from hpctrain.layout.mesh import Mesh
 
@@ -50,18 +50,17 @@ class SlurmResources:
         return self.warn_seconds or (min(_WARN_SECONDS, half) if half > 0 else _WARN_SECONDS)
 
 
-def num_gpus(asked: int | None, job: Job, site: Site) -> int:
+def num_gpus(asked: int | None, needs_gpus: bool, site: Site) -> int:
     """GPUs of a node: the number given, else all GPUs of the site's nodes if the job computes on GPUs.
 
     Raises EnvironmentProblem for more GPUs than the site's nodes have.
     """
-    wants_some = job.run.device == "cuda" or job.model.engine == "cupy"
     has = site.gpus_per_node
-    if asked is None and wants_some and has is None:
+    if asked is None and needs_gpus and has is None:
         raise InputError("the job uses GPUs: set the number of GPUs per node with --gpus-per-node")
-    gpus = (has if wants_some else 0) if asked is None else asked
+    gpus = (has if needs_gpus else 0) if asked is None else asked
     assert gpus is not None
-    if has == 0 and (gpus or wants_some):
+    if has == 0 and (gpus or needs_gpus):
         who = f"--gpus-per-node {gpus}" if gpus else "the job"
         raise EnvironmentProblem(f"{who} requests GPUs, but the site has none: choose another --site or partition")
     if has is not None and gpus > has:
@@ -82,7 +81,7 @@ def cores_per_rank(ranks_per_node: int, site: Site, threads: int) -> int:
     return cores // ranks_per_node or threads
 
 
-def check(batch: SlurmResources, job: Job) -> None:
+def check(batch: SlurmResources, run: Run, parallel: Parallel) -> None:
     """Check a job that would otherwise wait in the queue and then fail.
 
     Raises MeshError if the job's mesh does not fit the ranks, InputError for a time limit that is invalid or shorter
@@ -91,16 +90,16 @@ def check(batch: SlurmResources, job: Job) -> None:
     """
     world_size = batch.nodes * batch.ranks_per_node
     try:
-        Mesh.fit(world_size, job.parallel.degrees)
+        Mesh.fit(world_size, parallel.degrees)
     except MeshError as error:
         ranks = f"--nodes {batch.nodes} --ranks-per-node {batch.ranks_per_node}"
         raise MeshError(f"{ranks} are {world_size} ranks: {error}") from None
-    if batch.array and "%a" in job.run.dir:
+    if batch.array and "%a" in run.dir:
         raise InputError(
-            f"run.dir is {job.run.dir}, and each array element already has its own directory below it: omit %a"
+            f"run.dir is {run.dir}, and each array element already has its own directory below it: omit %a"
         )
-    if job.run.local_ranks:
-        raise SettingsError(f"run.local_ranks is {job.run.local_ranks}, but Slurm starts the ranks: omit it")
+    if run.local_ranks:
+        raise SettingsError(f"run.local_ranks is {run.local_ranks}, but Slurm starts the ranks: omit it")
     if batch.warn_seconds > _MAX_WARN_SECONDS:
         raise InputError(f"--warn-seconds is {batch.warn_seconds}, but Slurm allows at most {_MAX_WARN_SECONDS}")
     if 0 < batch.limit_seconds <= batch.signal_seconds:

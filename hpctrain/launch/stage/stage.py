@@ -18,7 +18,7 @@ import numpy as np
 
 from hpctrain.collectives.broadcast import broadcast
 from hpctrain.comm.communicator import Communicator
-from hpctrain.job.settings import Job, Run
+from hpctrain.job.settings import Data, Run
 from hpctrain.launch.stage.archive import archive_path, pack, read, stream, unpack
 from hpctrain.launch.stage.bundle import Bundle, bundle, code_roots, data_roots, environment_roots, is_environment
 from hpctrain.launch.stage.node_cache import Copy, NodeCache
@@ -43,17 +43,17 @@ class Roots:
     environment_without_torch: Sequence[Path] = ()
 
     @classmethod
-    def of(cls, job: Job) -> Roots:
-        """The roots for this process and the data of a job.
+    def of(cls, data: Data, engine: str) -> Roots:
+        """The roots for this process and the data of a job with this `model.engine`.
 
         Torch is most of an environment, and omitted if not needed.
         """
         environment = environment_roots()
         code = code_roots(_PACKAGE, environment)
-        data = data_roots(job.data.source, (job.data.path, job.data.test_path))
-        if job.model.engine == "torch":
-            return cls(environment, code, data)
-        return cls((), code, data, environment)
+        files = data_roots(data.source, (data.path, data.test_path))
+        if engine == "torch":
+            return cls(environment, code, files)
+        return cls((), code, files, environment)
 
 
 def stage(comm: Communicator, run: Run, roots: Roots) -> StagedCopies:

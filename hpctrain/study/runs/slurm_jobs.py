@@ -79,7 +79,7 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
 
     Raises InputError if this does not fit the site.
     """
-    gpus = num_gpus(asked.gpus_per_node, job, asked.site)
+    gpus = num_gpus(asked.gpus_per_node, job.needs_gpus, asked.site)
     ranks_per_node = ranks_per_node or gpus or (-(-largest // asked.nodes) if asked.nodes else 1)
     nodes = Allocation(largest, ranks_per_node).num_nodes
     if asked.nodes and nodes > asked.nodes:
@@ -118,7 +118,8 @@ def jobs_of(plan: StudyPlan, missing: list[PlannedRun], base: SlurmResources, si
             ranks_per_node=place.local_size,
             log=str(out / "logs" / f"slurm-{ranks}-%j.log"),
         )
-        check(batch, plan.load_job(next(planned for planned in missing if planned.ranks == ranks)))
+        first = plan.load_job(next(planned for planned in missing if planned.ranks == ranks))
+        check(batch, first.run, first.parallel)
         jobs.append(StudyJob(ranks, batch, site, out))
     return jobs
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
+from typing import Any
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Run
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.callbacks.callback import Callback
 from hpctrain.train.callbacks.metric_lines import NoteOnce
@@ -26,25 +27,26 @@ def check_installed(kinds: Sequence[str]) -> None:
             raise EnvironmentProblem(f'run.metrics_to contains "{kind}", which needs {module}: pip install "{extra}"')
 
 
-def exports(job: Job, run_dir: RunDir, note: Callable[[str], None]) -> list[Callback]:
-    """The callbacks for run.metrics_to. Each calls `note` once if it cannot write. Rank 0."""
-    makers = {"tensorboard": _tensorboard, "mlflow": _mlflow, "prometheus": _prometheus}
-    return [makers[kind](job, run_dir, NoteOnce(note)) for kind in dict.fromkeys(job.run.metrics_to)]
+def exports(run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callable[[str], None]) -> list[Callback]:
+    """The callbacks for run.metrics_to. Each calls `note` once if it cannot write. Rank 0.
 
+    `settings`: a table for each section, which MLflow records as the parameters of the run.
+    """
 
-def _tensorboard(job: Job, run_dir: RunDir, note: NoteOnce) -> Callback:
-    from hpctrain.train.callbacks.tensorboard import TensorBoard
+    def tensorboard() -> Callback:
+        from hpctrain.train.callbacks.tensorboard import TensorBoard
 
-    return TensorBoard(run_dir.tensorboard, job.run.log_every, note)
+        return TensorBoard(run_dir.tensorboard, run.log_every, NoteOnce(note))
 
+    def mlflow() -> Callback:
+        from hpctrain.train.callbacks.mlflow import Mlflow
 
-def _mlflow(job: Job, run_dir: RunDir, note: NoteOnce) -> Callback:
-    from hpctrain.train.callbacks.mlflow import Mlflow
+        return Mlflow(run_dir.mlflow, settings, run.log_every, NoteOnce(note))
 
-    return Mlflow(run_dir.mlflow, job.model_dump(), job.run.log_every, note)
+    def prometheus() -> Callback:
+        from hpctrain.train.callbacks.prometheus import Prometheus
 
+        return Prometheus(run_dir.prometheus, run.log_every, NoteOnce(note))
 
-def _prometheus(job: Job, run_dir: RunDir, note: NoteOnce) -> Callback:
-    from hpctrain.train.callbacks.prometheus import Prometheus
-
-    return Prometheus(run_dir.prometheus, job.run.log_every, note)
+    makers = {"tensorboard": tensorboard, "mlflow": mlflow, "prometheus": prometheus}
+    return [makers[kind]() for kind in dict.fromkeys(run.metrics_to)]

@@ -142,7 +142,7 @@ def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
 
     _check_rates(job)
     stage = build()
-    device = use_torch_device(job, group)
+    device = use_torch_device(job.run.device, group)
     model = stage.model.to(device)
     if job.training.checkpoint_activations:
         for chunk in stage.chunks.values():

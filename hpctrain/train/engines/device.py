@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.job.settings import Job
 
 
-def use_torch_device(job: Job, group: Group) -> str:
-    """The device of this rank for torch, e.g. "cuda:1"; "cuda" then also means this GPU, for user code."""
+def use_torch_device(asked: str, group: Group) -> str:
+    """The device of this rank for torch, e.g. "cuda:1", by `run.device`; "cuda" then also means this GPU."""
     import torch
 
     num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    if job.run.device == "cuda" and not num_gpus:
+    if asked == "cuda" and not num_gpus:
         raise EnvironmentProblem('run.device is "cuda", but torch does not find a GPU: use run.device=auto or cpu')
-    if job.run.device == "cpu" or not num_gpus:
+    if asked == "cpu" or not num_gpus:
         return "cpu"
     device = f"cuda:{group.local_rank % num_gpus}"
     torch.cuda.set_device(device)

@@ -25,10 +25,10 @@ from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model
 from hpctrain.train.forecast.free_memory import free_bytes, num_gpus_of
+from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import largest_micro_batch, step_schedule
-from hpctrain.train.forecast.size_forecast import NotTimed, timing_check
-from hpctrain.train.forecast.step_forecast import forecast, num_steps, open_alone
+from hpctrain.train.forecast.step_forecast import forecast, num_steps, open_alone, timing_setup
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
 
@@ -200,8 +200,8 @@ def choose(
 def choose_together(job: Job, data: OpenedData, group: Group, size_check: SizeCheck | None = None) -> StrategyChoice:
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    nodes = time_nodes(group, num_gpus_of(job))
-    free = min(group.comm.gather_objects(free_bytes(job, group.local_size)))
+    nodes = time_nodes(group, num_gpus_of(job.model.engine, job.run.device))
+    free = min(group.comm.gather_objects(free_bytes(job.model.engine, job.run.device, group.local_size)))
 
     def find() -> StrategyChoice:
         return choose(job, group.size, nodes, TimedBlocks(job, data, group, free, size_check), free)
@@ -214,7 +214,7 @@ def choose_together(job: Job, data: OpenedData, group: Group, size_check: SizeCh
 def choose_alone(job: Job, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
     """The choice for `num_ranks` ranks, based on measurements of this process alone."""
     alone, data = open_alone(job)
-    free = free_bytes(job, nodes.ranks_per_node)
+    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
     num_samples = -(-(job.training.batch_per_rank * num_ranks or job.training.batch_size) // num_ranks)
     size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
     try:
@@ -233,7 +233,8 @@ class TimedBlocks:
         self, job: Job, data: OpenedData, group: Group, free: float, size_check: SizeCheck | None = None
     ) -> None:
         """`free`: bytes that this rank may use."""
-        self._job, self._data, self._group, self._free = job, data, group, free
+        self._job, self._data, self._free = job, data, free
+        self._setup = timing_setup(job, data, group)
         self._size_check = size_check
         self._found: dict[tuple[int, int, int, bool], Sequence[BlockCost]] = {}
         self._overheads: dict[int, float] = {}  # by the number of micro-batches
@@ -251,9 +252,9 @@ class TimedBlocks:
             axes = TensorAxis(size=tensor), DomainAxis(size=domain)
             blocks = self._whole if tensor == domain == 1 else open_blocks(self._job, self._data, *axes)
             self._found[key] = (
-                measure_blocks(self._job, self._data, self._group, blocks, num_samples, splits_backward, self._free)
+                measure_blocks(self._setup, blocks, num_samples, splits_backward, self._free)
                 if self._can_be_cut
-                else [measure_model(self._job, self._data, self._group, blocks, num_samples)]
+                else [measure_model(self._setup, blocks, num_samples)]
             )
         return self._found[key]
 
@@ -262,15 +263,13 @@ class TimedBlocks:
         if micro_batches not in self._overheads:
             sizes = min(num_samples, len(self._data.train)), micro_batches
             self._overheads[micro_batches] = (
-                measure_overhead(self._job, self._data, self._group, self._whole, costs, *sizes, self._free)
-                if self._can_be_cut
-                else 0.0
+                measure_overhead(self._setup, self._whole, costs, *sizes, self._free) if self._can_be_cut else 0.0
             )
         return self._overheads[micro_batches]
 
     def num_steps(self, batch_size: int) -> int:
         """See `Costs`."""
-        return num_steps(self._job, self._data, batch_size)
+        return num_steps(self._job.training, self._data, batch_size)
 
     @cached_property
     def _whole(self) -> Blocks:
@@ -290,8 +289,8 @@ def _forecast(job: Job, num_ranks: int, nodes: NodeModel, costs: Costs, free: fl
     mesh = Plan.fit(job.parallel, num_ranks)
     replicas, stages = mesh.axes["data"], mesh.axes["pipeline"]
     is_cut = stages > 1
-    schedule = step_schedule(job, replicas, stages)
-    num_samples = largest_micro_batch(job, replicas, schedule)
+    schedule = step_schedule(job.training, job.parallel, replicas, stages)
+    num_samples = largest_micro_batch(job.training, replicas, schedule)
     its = costs.blocks(mesh.axes["tensor"], mesh.axes["domain"], num_samples, schedule.splits_backward)
     chunks = [range(len(its))]
     if is_cut:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.formatting import count, size
-from hpctrain.job.settings import Job
 
 _COUNTED_SHARE = 0.8
 """Fraction of memory for weights, gradients, optimizer state and activations.
@@ -61,12 +60,12 @@ class Room:
         return ""
 
 
-def free_bytes(job: Job, ranks_per_node: int) -> float:
+def free_bytes(engine: str, device: str, ranks_per_node: int) -> float:
     """Free memory for one rank: its equal share of the device that the job computes on; inf if unknown."""
-    if not (num_gpus := num_gpus_of(job)):
+    if not (num_gpus := num_gpus_of(engine, device)):
         by_limits = min(left_by_ulimit(resource.RLIMIT_AS), left_by_ulimit(resource.RLIMIT_DATA))
         return _COUNTED_SHARE * min(free_memory() / ranks_per_node, by_limits)
-    if job.model.engine == "cupy":
+    if engine == "cupy":
         import cupy
 
         return _of_gpu(cupy.cuda.runtime.memGetInfo()[0], num_gpus, ranks_per_node)
@@ -75,14 +74,14 @@ def free_bytes(job: Job, ranks_per_node: int) -> float:
     return _of_gpu(torch.cuda.mem_get_info()[0], num_gpus, ranks_per_node)
 
 
-def num_gpus_of(job: Job) -> int:
-    """Number of GPUs of this node that the job uses; 0 if it computes on the CPU."""
-    if job.model.engine == "cupy":
+def num_gpus_of(engine: str, device: str) -> int:
+    """Number of GPUs of this node that a job with this `model.engine` and `run.device` uses; 0 on the CPU."""
+    if engine == "cupy":
         import cupy
 
         num_gpus: int = cupy.cuda.runtime.getDeviceCount()
         return num_gpus
-    if job.model.engine == "torch" and job.run.device != "cpu":
+    if engine == "torch" and device != "cpu":
         import torch
 
         return torch.cuda.device_count() if torch.cuda.is_available() else 0

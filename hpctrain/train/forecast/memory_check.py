@@ -1,18 +1,15 @@
 """Refuses a model or a batch that cannot fit into memory, before any of it is allocated; explains a failed allocation.
 
-The check uses lower bounds, so it never refuses a job that would have run. Everything counts as divided evenly over
-the ranks that divide it, and messages, temporary arrays and Python itself count as nothing.
+The check uses the lower bounds of `size_forecast`, so it never refuses a job that would have run. Its messages name the
+settings, of any section, that make the job so large.
 """
 
 from __future__ import annotations
 
 import resource
 import socket
-from dataclasses import dataclass
 from math import prod
 from operator import attrgetter
-
-import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
@@ -21,56 +18,38 @@ from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
 from hpctrain.formatting import count, listed, size
 from hpctrain.job.describe import written
 from hpctrain.job.settings import Job, Parallel
-from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.mesh import Mesh
-from hpctrain.models.model_size import ModelSize, SizeCheck
-from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.plan import Plan, micro_batches_of
+from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
+from hpctrain.parallel.plan import Plan
 from hpctrain.train.forecast.free_memory import Room, num_gpus_of
+from hpctrain.train.forecast.size_forecast import LeastMemory, least_memory, memory_alone
 
 _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")
 _OF_SAMPLES = ("data.context", "data.grid", "data.categories")
 _MOST_SHOWN = 60  # characters of the value of a setting
 _SMALL_SHARE = 1 / 16  # of the memory of a rank, that a factory may allocate before its weights are counted
+# Timing a larger model takes minutes, so it needs run.forecast=true.
+_MOST_WEIGHTS, _MOST_BLOCKS = 200_000_000, 1000
+_MARGIN = 2  # of the memory that timing needs at least; without it, the kernel might kill the process
 _STACK_BYTES = 2**21  # of a thread in glibc, if ulimit -s is unlimited
 _DIVIDE = "divide it over more ranks and nodes (parallel.shard, parallel.pipeline, parallel.tensor)"
 
 
-@dataclass(frozen=True)
-class LeastMemory:
-    """A lower bound of the bytes that a rank needs, on average."""
-
-    weights: float
-    gradients: float = 0.0
-    optimizer: float = 0.0
-    activations: float = 0.0
-
-    @property
-    def total(self) -> float:
-        """The sum of all parts."""
-        return self.weights + self.gradients + self.optimizer + self.activations
-
-    def __str__(self) -> str:
-        """E.g. "1.2 TB (weights 600 GB, gradients 600 GB)"."""
-        parts = ", ".join(f"{name} {size(num_bytes)}" for name, num_bytes in vars(self).items() if num_bytes)
-        return f"{size(self.total)} ({parts})"
-
-
-def agreed_room(job: Job, group: Group) -> Room:
+def agreed_room(parallel: Parallel, group: Group) -> Room:
     """The same `Room` on every rank: the smallest, or the largest if the ranks may hold different stages. All ranks."""
     rooms = group.comm.gather_objects(Room.here(group.local_size))
-    may_differ = job.parallel.pipeline != 1 or job.parallel.strategy == "auto"
+    may_differ = parallel.pipeline != 1 or parallel.strategy == "auto"
     return (max if may_differ else min)(rooms, key=attrgetter("rank_bytes"))
 
 
-def check_threads(job: Job) -> None:
+def check_threads(threads: int, engine: str) -> None:
     """Raise MemoryShortage if `ulimit -v` leaves no room for the stacks of torch's threads: OpenMP would exit."""
     stack, left = resource.getrlimit(resource.RLIMIT_STACK)[0], left_by_ulimit()
-    needed = (job.run.threads - 1) * (_STACK_BYTES if stack == resource.RLIM_INFINITY else stack)
-    if job.model.engine == "torch" and needed > left:
+    needed = (threads - 1) * (_STACK_BYTES if stack == resource.RLIM_INFINITY else stack)
+    if engine == "torch" and needed > left:
         raise MemoryShortage(
-            f"run.threads={job.run.threads} needs {size(needed)} for stacks, but ulimit -v leaves {size(left)}: use "
+            f"run.threads={threads} needs {size(needed)} for stacks, but ulimit -v leaves {size(left)}: use "
             "fewer threads"
         )
 
@@ -87,11 +66,11 @@ def size_check(job: Job, train: Dataset, mesh: Mesh, room: Room) -> SizeCheck:
 
 def why_too_large(job: Job, train: Dataset, mesh: Mesh, room: Room, model: ModelSize) -> str:
     """The message for a job that cannot fit into `room`; empty if it may."""
-    need = least_memory(job, train, mesh, room.ranks_per_node, model)
+    need = least_memory(job.training, job.parallel, job.optimizer, train, mesh, room.ranks_per_node, model)
     # A GPU reports its own shortage at once. Only torch creates the weights in host memory.
     if job.model.engine == "cupy":
         return ""
-    if need.total > room.rank_bytes and num_gpus_of(job):
+    if need.total > room.rank_bytes and num_gpus_of(job.model.engine, job.run.device):
         need = LeastMemory(need.weights)
     if need.total <= room.rank_bytes:
         return ""
@@ -107,50 +86,48 @@ def why_too_large(job: Job, train: Dataset, mesh: Mesh, room: Room, model: Model
     )
 
 
-def least_memory(job: Job, train: Dataset, mesh: Mesh, ranks_per_node: int, model: ModelSize) -> LeastMemory:
-    """What a rank needs for a step of the job; with `parallel.strategy=auto`, for the most frugal choice."""
-    if job.parallel.strategy == "auto":
-        alone = memory_alone(job, train, model, 0)
-        return LeastMemory(*(num_bytes / mesh.size for num_bytes in vars(alone).values()))
-    parallel, training, axes = job.parallel, job.training, mesh.axes
-    facts, is_full = STRATEGY_FACTS[parallel.strategy], training.precision == "full"
-    itemsize = np.dtype(training.dtype).itemsize
-    in_model = itemsize if is_full else 2
-    parts, holders = axes["pipeline"] * axes["tensor"] * axes["experts"], axes["data"] * axes["domain"]
-    may_share = facts.shares_memory and parallel.gradient_sync != "replicated" and is_full
-    sharing = min(holders, ranks_per_node) if may_share else 1
-    stage = ("none", "optimizer", "gradients", "parameters").index(parallel.shard)
-    has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers
-    trained, num_slots = model.trained / parts, len(build_optimizer(job.optimizer, []).slots)
-    if job.optimizer.name == "muon":  # matrices have only a momentum
-        num_slots = 1
-    return LeastMemory(
-        weights=(trained + model.frozen / parts) * in_model / (holders if stage > 2 else sharing),
-        gradients=trained * in_model / (holders if stage > 1 else 1),
-        optimizer=trained * itemsize * num_slots / (holders if has_one_optimizer else sharing),
-        activations=_activations(job, train, mesh, model) * in_model,
-    )
+class NotTimed(MemoryShortage):
+    """The model is not timed; the message says why.
+
+    Attributes:
+        model: its size.
+    """
+
+    def __init__(self, reason: str, model: ModelSize) -> None:
+        super().__init__(reason)
+        self.model = model
 
 
-def _activations(job: Job, train: Dataset, mesh: Mesh, model: ModelSize) -> float:
-    """Numbers that a rank keeps of one micro-batch."""
-    training, axes = job.training, mesh.axes
-    replicas, stages = axes["data"] * axes["experts"], axes["pipeline"]
-    batch_size = min(training.batch_per_rank * replicas or training.batch_size, len(train))
-    micro_batches = micro_batches_of(job.parallel, stages) if stages > 1 else training.accumulate
-    if training.reproducible:
-        micro_batches = -(-training.micro_batches // replicas)
-    saved = [block.saved for block in model.blocks]
-    of_sample = max(saved) if training.checkpoint_activations else sum(saved)
-    num_samples = -(-(batch_size // replicas) // micro_batches)
-    return num_samples * max(of_sample, prod(train.sample_shape)) / (stages * axes["tensor"] * axes["domain"])
+def timing_check(job: Job, train: Dataset, num_ranks: int, ranks_per_node: int, num_samples: int = 1) -> SizeCheck:
+    """The check before this process times micro-batches of `num_samples`; it raises NotTimed.
+
+    A factory that keeps adding layers is ended with MemoryShortage as soon as these ranks could not hold them.
+    """
+    mesh, room = Plan.fit(job.parallel, num_ranks), Room.here(1)
+
+    def check(model: ModelSize) -> None:
+        if not model.is_complete:
+            if reason := why_too_large(job, train, mesh, Room.here(ranks_per_node), model):
+                raise MemoryShortage(reason)
+        elif reason := _why_not_timed(job, train, mesh, room, model, num_samples):
+            raise NotTimed(f"{describe(job, train, model)}; {reason}", model)
+
+    return SizeCheck(check, min(room.rank_bytes / 16, _MOST_WEIGHTS))
 
 
-def memory_alone(job: Job, train: Dataset, model: ModelSize, num_samples: int) -> LeastMemory:
-    """What one process needs to train the model with this number of samples at a time."""
-    batch = {"batch_size": num_samples, "batch_per_rank": 0, "accumulate": 1, "reproducible": False}
-    alone = job.model_copy(update={"parallel": Parallel(), "training": job.training.model_copy(update=batch)})
-    return least_memory(alone, train, Plan.fit(alone.parallel, 1), 1, model)
+def _why_not_timed(job: Job, train: Dataset, mesh: Mesh, room: Room, model: ModelSize, num_samples: int) -> str:
+    at_once = [model]
+    if job.model.factory and (stages := mesh.axes["pipeline"]) > 1:
+        at_once = [ModelSize([BlockSize(model.trained // stages)], model.frozen // stages)]
+    elif not job.model.factory and (mesh.axes["data"] < mesh.size or job.parallel.strategy == "auto"):
+        at_once = [ModelSize([block]) for block in {*model.blocks}]
+    needed = max(memory_alone(job.training, job.optimizer, train, part, num_samples).total for part in at_once)
+    if needed > room.rank_bytes:
+        return f"timing it needs at least {size(needed)} in this process, but {room}"
+    is_large = model.trained + model.frozen > _MOST_WEIGHTS or len(model.blocks) > _MOST_BLOCKS
+    if (is_large or _MARGIN * needed > room.rank_bytes) and not job.run.forecast:
+        return "timing it may take minutes and most of the memory here: to do so, set run.forecast=true"
+    return ""
 
 
 def describe(job: Job, train: Dataset, model: ModelSize) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
@@ -10,18 +10,15 @@ from typing import Any
 from hpctrain.collectives.group import Group
 from hpctrain.data.open import OpenedData
 from hpctrain.formatting import duration, listed
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.placement import Placement
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.train.engines.build_engine import open_blocks
-from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model
-from hpctrain.train.forecast.free_memory import free_bytes, num_gpus_of
-from hpctrain.train.forecast.node_model import NodeModel, time_nodes
-from hpctrain.train.forecast.step_overhead import measure_overhead
+from hpctrain.train.forecast.block_costs import first_samples
+from hpctrain.train.forecast.node_model import NodeModel
 
 
 @dataclass(frozen=True)
@@ -79,12 +76,19 @@ class ModelInChunks:
 
 
 def cut_model(
-    job: Job, data: OpenedData, blocks: Blocks, world: Group, axes: Mapping[str, Group], before: Mapping[str, Any]
+    training: Training,
+    parallel: Parallel,
+    data: OpenedData,
+    blocks: Blocks,
+    world: Group,
+    axes: Mapping[str, Group],
+    before: Mapping[str, Any],
+    time_model: Callable[[], ModelTimings],
 ) -> ModelInChunks | None:
     """Cut the model according to `parallel.cut`; with auto, such that the estimated step is shortest. All ranks.
 
     `before` is the state of the checkpoint from which the run continues: if it had the same number of chunks, they are
-    kept, and with them the state that belongs to single ranks.
+    kept, and with them the state that belongs to single ranks. `time_model` is called only if the times are needed.
 
     The result is the same on every rank, and None if one stage has the whole model. Raises SettingsError, on every
     rank, if the model has too few blocks.
@@ -96,22 +100,22 @@ def cut_model(
 
     def check_on_first() -> None:  # they may share cores
         if not world.rank:
-            blocks.check(first_samples(data, 2).inputs, same_bits=job.training.reproducible)
+            blocks.check(first_samples(data, 2).inputs, same_bits=training.reproducible)
 
     ranks.each(check_on_first)
-    mesh = Plan.fit(job.parallel, world.size)
-    schedule = step_schedule(job, mesh.axes["data"], stages)
+    mesh = Plan.fit(parallel, world.size)
+    schedule = step_schedule(training, parallel, mesh.axes["data"], stages)
     num_blocks, num_chunks = len(blocks.names), schedule.placement.num_chunks
 
     def cut(starts: Sequence[int]) -> ModelInChunks:
         return ModelInChunks(schedule.placement, chunk_ranges(num_blocks, starts, num_chunks))
 
-    starts, ends = job.parallel.cut, before.get("chunk_ends", ())
+    starts, ends = parallel.cut, before.get("chunk_ends", ())
     if starts != "auto":
         return ranks.each(lambda: cut(starts))
     if len(ends) == num_chunks and ends[-1] == num_blocks:
         return cut(ends[:-1])
-    timings = time_model(job, data, blocks, world)
+    timings = time_model()
     message = timings.nodes.between_stages(mesh).seconds
 
     def find() -> Sequence[int]:
@@ -120,51 +124,24 @@ def cut_model(
     return replace(cut(ranks.collect(find)[0]), timings=timings)
 
 
-def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> ModelTimings:
-    """Time the nodes, and the blocks of the model on rank 0. All ranks; returns the same on each."""
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
-    axes = Plan.fit(job.parallel, world.size).axes
-    replicas = axes["data"] * axes["experts"]
-    schedule = step_schedule(job, replicas, axes["pipeline"])
-    num_samples = min(largest_micro_batch(job, replicas, schedule), len(data.train))
-    nodes = time_nodes(world, num_gpus_of(job))
-    memory = min(world.comm.gather_objects(free_bytes(job, world.local_size)))
-
-    def find() -> ModelTimings | None:
-        if world.rank:
-            return None
-        if axes["data"] == world.size:  # the model may not define blocks; training starts with another instance
-            costs = [measure_model(job, data, world, open_blocks(job, data), num_samples)]
-        else:
-            costs = measure_blocks(job, data, world, blocks, num_samples, schedule.splits_backward, memory)
-        overhead = measure_overhead(job, data, world, blocks, costs, num_samples, schedule.micro_batches, memory)
-        return ModelTimings(num_samples, costs, overhead, nodes, memory)
-
-    found = ranks.collect(find)[0]
-    assert found is not None
-    return found
-
-
-def num_accumulated(job: Job, most_replicas: int, num_samples: float = inf) -> int:
+def num_accumulated(training: Training, most_replicas: int, num_samples: float = inf) -> int:
     """`training.accumulate`, without micro-batches that are always empty, because no batch has that many samples."""
-    training = job.training
     largest_batch = min(training.batch_per_rank * most_replicas or training.batch_size, num_samples)
     return int(min(training.accumulate, max(largest_batch, 2)))  # with one, strategies would sum in another way
 
 
-def step_schedule(job: Job, replicas: int, stages: int) -> Schedule:
+def step_schedule(training: Training, parallel: Parallel, replicas: int, stages: int) -> Schedule:
     """What the stages of the replica with the most micro-batches compute and send in a step."""
-    training, number = job.training, num_accumulated(job, replicas)
+    number = num_accumulated(training, replicas)
     if training.reproducible:
         number = -(-training.micro_batches // replicas)
     elif stages > 1:
-        number = micro_batches_of(job.parallel, stages)
-    return schedule_of(job.parallel, stages, number)
+        number = micro_batches_of(parallel, stages)
+    return schedule_of(parallel, stages, number)
 
 
-def largest_micro_batch(job: Job, replicas: int, schedule: Schedule) -> int:
+def largest_micro_batch(training: Training, replicas: int, schedule: Schedule) -> int:
     """Samples in the largest micro-batch of a step."""
-    training = job.training
     batch_size = training.batch_per_rank * replicas or training.batch_size
     if training.reproducible:  # the same micro-batches with any number of replicas
         return -(-batch_size // training.micro_batches)

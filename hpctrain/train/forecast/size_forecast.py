@@ -1,84 +1,118 @@
-"""The forecast for a model that is too large to be timed on this machine: memory and traffic from its shapes alone."""
+"""The memory that a model needs, from its shapes alone: before it is allocated, or if it is too large to be timed.
+
+Everything counts as divided evenly over the ranks that divide it, and messages, temporary arrays and Python itself
+count as nothing.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
 
 import numpy as np
 
 from hpctrain.data.dataset import Dataset
-from hpctrain.errors import MemoryShortage
 from hpctrain.formatting import size
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Optimizer, Parallel, Training
+from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
-from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
+from hpctrain.models.model_size import BlockSize, ModelSize
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.plan import Plan, micro_batches_of
 from hpctrain.schedules.cut import BlockCost
-from hpctrain.train.forecast.free_memory import Room
-from hpctrain.train.forecast.memory_check import describe, memory_alone, why_too_large
 
-# Timing a larger model takes minutes, so it needs run.forecast=true.
-_MOST_WEIGHTS, _MOST_BLOCKS = 200_000_000, 1000
-_MARGIN = 2  # of the memory that timing needs at least; without it, the kernel might kill the process
 _SECONDS_OF_A_BLOCK, _SECONDS_OF_A_WEIGHT = 1e-5, 1e-9  # only their ratio matters: for the cut into stages
 
 
-class NotTimed(MemoryShortage):
-    """The model is not timed; the message says why.
+@dataclass(frozen=True)
+class LeastMemory:
+    """A lower bound of the bytes that a rank needs, on average."""
 
-    Attributes:
-        model: its size.
-    """
+    weights: float
+    gradients: float = 0.0
+    optimizer: float = 0.0
+    activations: float = 0.0
 
-    def __init__(self, reason: str, model: ModelSize) -> None:
-        super().__init__(reason)
-        self.model = model
+    @property
+    def total(self) -> float:
+        """The sum of all parts."""
+        return self.weights + self.gradients + self.optimizer + self.activations
 
-
-def timing_check(job: Job, train: Dataset, num_ranks: int, ranks_per_node: int, num_samples: int = 1) -> SizeCheck:
-    """The check before this process times micro-batches of `num_samples`; it raises NotTimed.
-
-    A factory that keeps adding layers is ended with MemoryShortage as soon as these ranks could not hold them.
-    """
-    mesh, room = Plan.fit(job.parallel, num_ranks), Room.here(1)
-
-    def check(model: ModelSize) -> None:
-        if not model.is_complete:
-            if reason := why_too_large(job, train, mesh, Room.here(ranks_per_node), model):
-                raise MemoryShortage(reason)
-        elif reason := _why_not_timed(job, train, mesh, room, model, num_samples):
-            raise NotTimed(f"{describe(job, train, model)}; {reason}", model)
-
-    return SizeCheck(check, min(room.rank_bytes / 16, _MOST_WEIGHTS))
+    def __str__(self) -> str:
+        """E.g. "1.2 TB (weights 600 GB, gradients 600 GB)"."""
+        parts = ", ".join(f"{name} {size(num_bytes)}" for name, num_bytes in vars(self).items() if num_bytes)
+        return f"{size(self.total)} ({parts})"
 
 
-def _why_not_timed(job: Job, train: Dataset, mesh: Mesh, room: Room, model: ModelSize, num_samples: int) -> str:
-    at_once = [model]
-    if job.model.factory and (stages := mesh.axes["pipeline"]) > 1:
-        at_once = [ModelSize([BlockSize(model.trained // stages)], model.frozen // stages)]
-    elif not job.model.factory and (mesh.axes["data"] < mesh.size or job.parallel.strategy == "auto"):
-        at_once = [ModelSize([block]) for block in {*model.blocks}]
-    needed = max(memory_alone(job, train, part, num_samples).total for part in at_once)
-    if needed > room.rank_bytes:
-        return f"timing it needs at least {size(needed)} in this process, but {room}"
-    is_large = model.trained + model.frozen > _MOST_WEIGHTS or len(model.blocks) > _MOST_BLOCKS
-    if (is_large or _MARGIN * needed > room.rank_bytes) and not job.run.forecast:
-        return "timing it may take minutes and most of the memory here: to do so, set run.forecast=true"
-    return ""
+def least_memory(
+    training: Training,
+    parallel: Parallel,
+    optimizer: Optimizer,
+    train: Dataset,
+    mesh: Mesh,
+    ranks_per_node: int,
+    model: ModelSize,
+) -> LeastMemory:
+    """What a rank needs for a step of the job; with `parallel.strategy=auto`, for the most frugal choice."""
+    if parallel.strategy == "auto":
+        alone = memory_alone(training, optimizer, train, model, 0)
+        return LeastMemory(*(num_bytes / mesh.size for num_bytes in vars(alone).values()))
+    axes = mesh.axes
+    facts, is_full = STRATEGY_FACTS[parallel.strategy], training.precision == "full"
+    itemsize = np.dtype(training.dtype).itemsize
+    in_model = itemsize if is_full else 2
+    parts, holders = axes["pipeline"] * axes["tensor"] * axes["experts"], axes["data"] * axes["domain"]
+    may_share = facts.shares_memory and parallel.gradient_sync != "replicated" and is_full
+    sharing = min(holders, ranks_per_node) if may_share else 1
+    stage = ("none", "optimizer", "gradients", "parameters").index(parallel.shard)
+    has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers
+    trained, num_slots = model.trained / parts, len(build_optimizer(optimizer, []).slots)
+    if optimizer.name == "muon":  # matrices have only a momentum
+        num_slots = 1
+    return LeastMemory(
+        weights=(trained + model.frozen / parts) * in_model / (holders if stage > 2 else sharing),
+        gradients=trained * in_model / (holders if stage > 1 else 1),
+        optimizer=trained * itemsize * num_slots / (holders if has_one_optimizer else sharing),
+        activations=_activations(training, parallel, train, mesh, model) * in_model,
+    )
+
+
+def _activations(training: Training, parallel: Parallel, train: Dataset, mesh: Mesh, model: ModelSize) -> float:
+    """Numbers that a rank keeps of one micro-batch."""
+    axes = mesh.axes
+    replicas, stages = axes["data"] * axes["experts"], axes["pipeline"]
+    batch_size = min(training.batch_per_rank * replicas or training.batch_size, len(train))
+    micro_batches = micro_batches_of(parallel, stages) if stages > 1 else training.accumulate
+    if training.reproducible:
+        micro_batches = -(-training.micro_batches // replicas)
+    saved = [block.saved for block in model.blocks]
+    of_sample = max(saved) if training.checkpoint_activations else sum(saved)
+    num_samples = -(-(batch_size // replicas) // micro_batches)
+    return num_samples * max(of_sample, prod(train.sample_shape)) / (stages * axes["tensor"] * axes["domain"])
+
+
+def memory_alone(
+    training: Training, optimizer: Optimizer, train: Dataset, model: ModelSize, num_samples: int
+) -> LeastMemory:
+    """What one process needs to train the model with this number of samples at a time."""
+    batch = {"batch_size": num_samples, "batch_per_rank": 0, "accumulate": 1, "reproducible": False}
+    return least_memory(
+        training.model_copy(update=batch), Parallel(), optimizer, train, Plan.fit(Parallel(), 1), 1, model
+    )
 
 
 def costs_of_shapes(
-    job: Job, mesh: Mesh, model: ModelSize, num_weights: Sequence[int], num_samples: int
+    training: Training, optimizer: Optimizer, mesh: Mesh, model: ModelSize, num_weights: Sequence[int], num_samples: int
 ) -> list[BlockCost]:
     """The bytes of each block on a rank, which has `num_weights` of it. Its seconds are only a measure of its work."""
-    itemsize, num_slots = np.dtype(job.training.dtype).itemsize, len(build_optimizer(job.optimizer, []).slots)
-    of_number = num_samples * (itemsize if job.training.precision == "full" else 2) / mesh.axes["domain"]
+    itemsize, num_slots = np.dtype(training.dtype).itemsize, len(build_optimizer(optimizer, []).slots)
+    of_number = num_samples * (itemsize if training.precision == "full" else 2) / mesh.axes["domain"]
     blocks = model.blocks if len(model.blocks) == len(num_weights) else [BlockSize(0)] * len(num_weights)
     costs = []
     for block, weights in zip(blocks, num_weights, strict=True):
         seconds = _SECONDS_OF_A_BLOCK + _SECONDS_OF_A_WEIGHT * weights
-        saved = min(block.saved, block.outputs) if job.training.checkpoint_activations else block.saved
+        saved = min(block.saved, block.outputs) if training.checkpoint_activations else block.saved
         costs.append(
             BlockCost(
                 *(seconds, seconds, seconds),

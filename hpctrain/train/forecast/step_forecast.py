@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import prod
 
 import numpy as np
@@ -16,9 +17,10 @@ from hpctrain.costs.strategy_of import planned_strategy
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.order import num_batches
-from hpctrain.job.settings import Job
+from hpctrain.job.settings import Job, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.nn.blocks import Blocks, build_stage
 from hpctrain.nn.domain_axis import DomainAxis
@@ -27,13 +29,19 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.train.engines.build_engine import as_learned, import_library, open_blocks
-from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model
+from hpctrain.train.engines.build_engine import as_learned, build_engine, import_library, open_blocks
+from hpctrain.train.forecast.block_costs import TimingSetup, first_samples, measure_blocks, measure_model
 from hpctrain.train.forecast.free_memory import Room, free_bytes, num_gpus_of
-from hpctrain.train.forecast.node_model import NodeModel
+from hpctrain.train.forecast.memory_check import NotTimed, timing_check
+from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_batch, step_schedule
-from hpctrain.train.forecast.size_forecast import NotTimed, costs_of_shapes, timing_check
+from hpctrain.train.forecast.size_forecast import costs_of_shapes
 from hpctrain.train.forecast.step_overhead import measure_overhead
+
+
+def timing_setup(job: Job, data: OpenedData, group: Group) -> TimingSetup:
+    """What this rank needs to time the model of a job."""
+    return TimingSetup(job.training, job.optimizer, data, group, partial(build_engine, job, data, group))
 
 
 def forecast(
@@ -53,7 +61,8 @@ def forecast(
     """
     several_nodes = mesh.size > nodes.ranks_per_node
     weight_bytes = sum(its.weight_bytes for its in costs)
-    strategy, shares_memory = planned_strategy(job, several_nodes, num_gpus_of(job) > 0, num_steps, weight_bytes)
+    on_gpus = num_gpus_of(job.model.engine, job.run.device) > 0
+    strategy, shares_memory = planned_strategy(job, several_nodes, on_gpus, num_steps, weight_bytes)
     return MeshStep(
         mesh,
         nodes.ranks_per_node,
@@ -71,14 +80,40 @@ def forecast(
     )
 
 
+def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> ModelTimings:
+    """Time the nodes, and the blocks of the model on rank 0. All ranks; returns the same on each."""
+    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    axes = Plan.fit(job.parallel, world.size).axes
+    replicas = axes["data"] * axes["experts"]
+    schedule = step_schedule(job.training, job.parallel, replicas, axes["pipeline"])
+    num_samples = min(largest_micro_batch(job.training, replicas, schedule), len(data.train))
+    nodes = time_nodes(world, num_gpus_of(job.model.engine, job.run.device))
+    memory = min(world.comm.gather_objects(free_bytes(job.model.engine, job.run.device, world.local_size)))
+    setup = timing_setup(job, data, world)
+
+    def find() -> ModelTimings | None:
+        if world.rank:
+            return None
+        if axes["data"] == world.size:  # the model may not define blocks; training starts with another instance
+            costs = [measure_model(setup, open_blocks(job, data), num_samples)]
+        else:
+            costs = measure_blocks(setup, blocks, num_samples, schedule.splits_backward, memory)
+        overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, memory)
+        return ModelTimings(num_samples, costs, overhead, nodes, memory)
+
+    found = ranks.collect(find)[0]
+    assert found is not None
+    return found
+
+
 def forecast_run(
     job: Job, data: OpenedData, num_ranks: int, blocks: Blocks, timings: ModelTimings, chunks: Sequence[range]
 ) -> MeshStep:
     """Predict a step of a run with `num_ranks` ranks from measured times. `chunks`: empty if the model is not cut."""
     mesh, costs = Plan.fit(job.parallel, num_ranks), timings.costs
     replicas = mesh.axes["data"] * mesh.axes["experts"]
-    schedule = step_schedule(job, replicas, mesh.axes["pipeline"])
-    steps = num_steps(job, data, job.training.batch_per_rank * replicas or job.training.batch_size)
+    schedule = step_schedule(job.training, job.parallel, replicas, mesh.axes["pipeline"])
+    steps = num_steps(job.training, data, job.training.batch_per_rank * replicas or job.training.batch_size)
     chunks = chunks or [range(len(costs))]
     step = forecast(job, mesh, timings.nodes, schedule, chunks, costs, timings.overhead, steps)
     return replace(step, shared_bytes=shared_bytes(job, blocks)) if mesh.axes["experts"] > 1 else step
@@ -90,12 +125,14 @@ def shared_bytes(job: Job, blocks: Blocks) -> float:
     return float((sum(blocks.num_weights) - of_experts) * np.dtype(job.training.dtype).itemsize)
 
 
-def timed_model(job: Job, step: MeshStep, num_nodes: int) -> TimedModel:
+def timed_model(training: Training, step: MeshStep, num_nodes: int) -> TimedModel:
     """The measurements on which the forecast `step` is based, for this number of nodes."""
     replicas = step.mesh.axes["data"] * step.mesh.axes["experts"]
     links = step.links if num_nodes > 1 else replace(step.links, between=None)
     ends = tuple(its.stop for its in step.chunks)
-    return TimedModel(largest_micro_batch(job, replicas, step.schedule), tuple(step.costs), ends, links, step.overhead)
+    return TimedModel(
+        largest_micro_batch(training, replicas, step.schedule), tuple(step.costs), ends, links, step.overhead
+    )
 
 
 @dataclass(frozen=True)
@@ -119,9 +156,9 @@ class JobForecast:
     frozen_bytes: float = 0.0
 
 
-def num_steps(job: Job, data: OpenedData, batch_size: int) -> int:
+def num_steps(training: Training, data: OpenedData, batch_size: int) -> int:
     """The number of steps of the whole job."""
-    return job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
+    return training.max_steps or training.epochs * num_batches(len(data.train), batch_size)
 
 
 def open_alone(job: Job) -> tuple[Group, OpenedData]:
@@ -156,8 +193,8 @@ def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
     batch_size = min(job.training.batch_per_rank * replicas or job.training.batch_size, replicas * len(data.train))
     same_batch = {"batch_size": batch_size, "batch_per_rank": 0}
     sized = job.model_copy(update={"training": job.training.model_copy(update=same_batch)})
-    schedule = step_schedule(sized, replicas, mesh.axes["pipeline"])
-    num_samples = largest_micro_batch(sized, replicas, schedule)
+    schedule = step_schedule(sized.training, sized.parallel, replicas, mesh.axes["pipeline"])
+    num_samples = largest_micro_batch(sized.training, replicas, schedule)
     size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
     with only_new_objects():  # garbage is collected after each block, and a schedule may be millions of objects
         try:
@@ -180,14 +217,15 @@ def _from_shapes(
     model, num_chunks, batch_size = reason.model, schedule.placement.num_chunks, job.training.batch_size
     blocks = None if job.model.factory else _blocks_of_first_rank(job, data, mesh)
     num_weights = blocks.num_weights if blocks else [model.trained // (num_chunks * mesh.axes["tensor"])] * num_chunks
-    num_samples = largest_micro_batch(job, mesh.axes["data"] * mesh.axes["experts"], schedule)
-    costs, free = costs_of_shapes(job, mesh, model, num_weights, num_samples), free_bytes(job, nodes.ranks_per_node)
+    num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
+    costs = costs_of_shapes(job.training, job.optimizer, mesh, model, num_weights, num_samples)
+    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
     starts: Sequence[int] = range(1, num_chunks)
     if blocks and num_chunks > 1:
         cut = job.parallel.cut
         starts = fastest_cut(costs, schedule, lambda num_bytes: 0.0, free) if cut == "auto" else cut
     chunks = chunk_ranges(len(costs), starts, num_chunks)
-    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(job, data, batch_size))
+    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(job.training, data, batch_size))
     if blocks and mesh.axes["experts"] > 1:
         step = replace(step, shared_bytes=shared_bytes(job, blocks))
     frozen = model.frozen * np.dtype(job.training.dtype).itemsize / (mesh.axes["pipeline"] * mesh.axes["tensor"])
@@ -197,23 +235,25 @@ def _from_shapes(
 def _timed(
     job: Job, data: OpenedData, alone: Group, mesh: Mesh, nodes: NodeModel, schedule: Schedule, blocks: Blocks
 ) -> JobForecast:
+    setup = timing_setup(job, data, alone)
     num_ranks, stages, batch_size = mesh.size, mesh.axes["pipeline"], job.training.batch_size
-    free, steps = free_bytes(job, nodes.ranks_per_node), num_steps(job, data, batch_size)
-    num_samples = largest_micro_batch(job, mesh.axes["data"] * mesh.axes["experts"], schedule)
+    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
+    steps = num_steps(job.training, data, batch_size)
+    num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     if mesh.axes["data"] == num_ranks:
-        costs = [measure_model(job, data, alone, blocks, num_samples)]
-        overhead = measure_overhead(job, data, alone, blocks, costs, num_samples, schedule.micro_batches, free)
+        costs = [measure_model(setup, blocks, num_samples)]
+        overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, free)
         step = forecast(job, mesh, nodes, schedule, [range(1)], costs, overhead, steps)
         return JobForecast(step, None, batch_size, free)
 
     if stages > 1:
         blocks.check(first_samples(data, 2).inputs, same_bits=job.training.reproducible)
-    costs = measure_blocks(job, data, alone, blocks, num_samples, schedule.splits_backward, free)
+    costs = measure_blocks(setup, blocks, num_samples, schedule.splits_backward, free)
     starts = job.parallel.cut
     if starts == "auto":
         starts = fastest_cut(costs, schedule, nodes.between_stages(mesh).seconds, free)
     chunks = chunk_ranges(len(costs), starts, schedule.placement.num_chunks)
-    overhead = measure_overhead(job, data, alone, blocks, costs, num_samples, schedule.micro_batches, free)
+    overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, free)
     asked = forecast(job, mesh, nodes, schedule, chunks, costs, overhead, steps)
     if mesh.axes["experts"] > 1:
         asked = replace(asked, shared_bytes=shared_bytes(job, blocks))
@@ -222,14 +262,14 @@ def _timed(
             # raises an error if it is impossible
             build_stage(blocks, {chunk: chunks[chunk] for chunk in schedule.placement.chunks_of(stage)})
 
-    blocks, one_stage = open_blocks(job, data), step_schedule(job, num_ranks, 1)
-    num_samples = largest_micro_batch(job, num_ranks, one_stage)
+    blocks, one_stage = open_blocks(job, data), step_schedule(job.training, job.parallel, num_ranks, 1)
+    num_samples = largest_micro_batch(job.training, num_ranks, one_stage)
     whole = (
-        [measure_model(job, data, alone, blocks, num_samples)]  # a whole model need not define blocks
+        [measure_model(setup, blocks, num_samples)]  # a whole model need not define blocks
         if job.model.factory and stages == 1
-        else measure_blocks(job, data, alone, blocks, num_samples, False, free)
+        else measure_blocks(setup, blocks, num_samples, False, free)
     )
     every_rank = Mesh({"pipeline": 1, "data": num_ranks, "tensor": 1})
-    overhead = measure_overhead(job, data, alone, blocks, whole, num_samples, one_stage.micro_batches, free)
+    overhead = measure_overhead(setup, blocks, whole, num_samples, one_stage.micro_batches, free)
     plain = forecast(job, every_rank, nodes, one_stage, [range(len(whole))], whole, overhead, steps)
     return JobForecast(asked, plain, batch_size, free)

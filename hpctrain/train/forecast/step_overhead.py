@@ -6,15 +6,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpctrain.arrays.freed_memory import freeing_everything
-from hpctrain.collectives.group import Group
-from hpctrain.data.open import OpenedData
-from hpctrain.job.settings import Job
 from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost
-from hpctrain.train.engines.build_engine import build_engine
-from hpctrain.train.forecast.block_costs import first_samples, median_seconds
+from hpctrain.train.forecast.block_costs import TimingSetup, first_samples, median_seconds
 from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
@@ -27,9 +23,7 @@ _FEW_STEPS, _MOST_SECONDS = 2, 0.5  # for gradients that are summed for each pas
 
 @freeing_everything()
 def measure_overhead(
-    job: Job,
-    data: OpenedData,
-    group: Group,
+    setup: TimingSetup,
     blocks: Blocks,
     costs: Sequence[BlockCost],
     num_samples: int,
@@ -43,21 +37,21 @@ def measure_overhead(
     than `free_bytes`, and for models that compute in 16 bits.
 
     Args:
-        job, data, group, blocks: as for `measure_blocks`.
+        setup, blocks: as for `measure_blocks`.
         costs: of the blocks, for a micro-batch.
         num_samples: of a micro-batch.
         micro_batches: of a step.
         free_bytes: memory that this rank may use.
     """
-    num_timed, in_order = min(num_samples, _SAMPLES), job.training.reproducible
+    num_timed, in_order = min(num_samples, _SAMPLES), setup.training.reproducible
     seconds = sum(its.seconds * micro_batches * num_timed / num_samples + its.update for its in costs)
     is_long = seconds > (_MOST_SECONDS if in_order else _LONG_SECONDS)
     is_large = 2 * sum(its.kept_bytes(1) for its in costs) > free_bytes  # a user's own model is copied
-    if is_long or is_large or job.training.precision != "full":
+    if is_long or is_large or setup.training.precision != "full":
         return 0.0
-    engine = build_engine(job, data, group, partial(blocks.build_copy, None, lambda exchange: None))
+    engine = setup.build_engine(partial(blocks.build_copy, None, lambda exchange: None))
     engine.prepare_backward(micro_batches, False)
-    batch = first_samples(data, micro_batches * num_timed, blocks)
+    batch = first_samples(setup.data, micro_batches * num_timed, blocks)
     outputs = engine.forward(batch.split(micro_batches)[0]).outputs
 
     def bare_step() -> None:
@@ -69,7 +63,7 @@ def measure_overhead(
 
     repeats = _STEPS if seconds <= _LONG_SECONDS else _FEW_STEPS
     bare = median_seconds(bare_step, repeats, outputs)
-    alone = group.alone()
+    alone = setup.group.alone()
     plan = Plan.build(
         alone,
         engine.model,
@@ -82,7 +76,7 @@ def measure_overhead(
         engine.model,
         engine.optimizer,
         read_gradients=False,
-        clip_norm=job.training.clip_norm,
+        clip_norm=setup.training.clip_norm,
         warn=lambda text: None,
     )
     timer = StepTimer(alone.traffic)

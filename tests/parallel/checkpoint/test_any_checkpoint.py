@@ -202,7 +202,7 @@ def test_any_job_goes_on_from_any_other(
             trainer = make_trainer(here, repository, folder, [*engine, *ways[way]], steps)
             if way == second and steps > STEPS:
                 checkpoint = read(folder / "checkpoints" / f"step-{STEPS:08d}", part.comm)
-                resume(trainer.job, trainer, checkpoint)
+                resume(trainer, checkpoint)
                 for name, found in SavedState.of(part, trainer.distribution).values.items():
                     np.testing.assert_allclose(
                         found, checkpoint.read(name), rtol=1e-14, err_msg=f"{first}, {second}: {name}"
@@ -214,7 +214,7 @@ def test_any_job_goes_on_from_any_other(
     if world.group.rank == 0 and second in MESHES:
         alone = replace(world, group=world.group.alone())
         serial = make_trainer(alone, repository, tmp_path / "serial", engine, 2 * STEPS)
-        resume(serial.job, serial, read(folder / "checkpoints" / f"step-{STEPS:08d}", Solo()))
+        resume(serial, read(folder / "checkpoints" / f"step-{STEPS:08d}", Solo()))
         serial.run()
         found = read(folder / "checkpoints" / f"step-{2 * STEPS:08d}", Solo())
         for name, expected in SavedState.of(serial.plan.world, serial.distribution).values.items():
@@ -237,7 +237,7 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
     def run(name: str, placed: Group, steps: int, *, resumes: bool = False) -> tuple[str, tuple[str, ...]]:
         here = replace(world, group=placed, comm=placed.comm)
         trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
-        notes = resume(trainer.job, trainer, read(saved, placed.comm)) if resumes else ()
+        notes = resume(trainer, read(saved, placed.comm)) if resumes else ()
         trainer.run()
         with trainer.distribution.consensus():
             found = trainer.distribution.weights_sha256()  # raises if ranks differ

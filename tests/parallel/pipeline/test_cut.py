@@ -14,8 +14,8 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast.node_model import time_nodes
-from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model, time_model
-from hpctrain.train.forecast.step_forecast import forecast_run, timed_model
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model
+from hpctrain.train.forecast.step_forecast import forecast_run, time_model, timed_model
 
 MLP = ("model.kind=mlp", "model.hidden=[30, 20, 10]", "model.engine=numpy")  # 11 blocks, of which 4 have weights
 
@@ -24,7 +24,17 @@ def cut_by(group: Group, *settings: str, before: dict[str, Any] | None = None) -
     job = load_job(None, [*MLP, *settings])
     data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
     axes = Plan.axes_of(Plan.fit(job.parallel, group.size), group)
-    return cut_model(job, data, open_blocks(job, data), group, axes, before or {})
+    blocks = open_blocks(job, data)
+    return cut_model(
+        job.training,
+        job.parallel,
+        data,
+        blocks,
+        group,
+        axes,
+        before or {},
+        lambda: time_model(job, data, blocks, group),
+    )
 
 
 @pytest.mark.mpi(min_size=2)
@@ -79,7 +89,7 @@ def test_a_model_that_is_not_cut_can_be_timed_too(group: Group, axis: str, num_b
     step = forecast_run(job, data, group.size, blocks, timings, ())
     assert 0 < step.interval[0] < step.seconds < step.interval[1]
     assert (step.exchange_seconds > 0) == (axis == "tensor")
-    kept = timed_model(job, step, num_nodes=1)
+    kept = timed_model(job.training, step, num_nodes=1)
     assert (len(kept.blocks), kept.chunk_ends, kept.links.between) == (num_blocks, (num_blocks,), None)
 
 

@@ -74,7 +74,7 @@ def test_the_rate_grows_with_the_ranks_that_bring_a_batch(world: World, reposito
     settings = ["training.batch_per_rank=8", "schedule.scale_lr=linear", "schedule.warmup_steps=0"]
     settings += ["parallel.strategy=parameter_server", "parallel.dedicated_servers=true"]
     trainer, records = run(world, repository, tmp_path, *settings)
-    expected = trainer.job.optimizer.lr * (trainer.plan.world.size - 1)
+    expected = trainer.lr * (trainer.plan.world.size - 1)
     assert [record.learning_rate for record in records.steps] == [pytest.approx(expected)]
 
 
@@ -147,7 +147,7 @@ def test_all_ranks_choose_the_same_strategy(
         return build_trainer(job, world, StagedCopies(), RunDir(path), StopRequest(), timer, pytest.fail, checkpoint)
 
     kept = go_on("parallel.strategy=auto")
-    assert kept.job.parallel == staged.job.parallel
+    assert kept.parallel == staged.parallel
     assert "parallel.strategy=auto keeps the earlier choice of this run" in kept.plan.notes[-1]
     assert kept.saver.state["chosen"] == staged.saver.state["chosen"]
     assert go_on("parallel.strategy=auto", "parallel.pipeline=1").plan.axes["pipeline"].size == 1
@@ -385,7 +385,7 @@ def test_ranks_that_do_not_step_together_end_together(
     trainer, records = make(world, repository, folder, *small, "run.resume=auto")
     checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
-    resume(trainer.job, trainer, checkpoint)
+    resume(trainer, checkpoint, is_newest=True)
     assert trainer.run() == "completed"
     assert (trainer.step, records.steps, len(records.evaluations)) == (2, [], 1)
 
@@ -402,7 +402,7 @@ def test_a_run_can_be_continued_however_soon_it_fails(world: World, repository: 
     path = folder / "first" / "checkpoints" / "step-00000002"
     for name in ("first", "second"):
         trainer, _ = make(world, repository, folder / name, f"run.resume={path}", "training.max_steps=4")
-        resume(trainer.job, trainer, read(path, world.group.comm))
+        resume(trainer, read(path, world.group.comm))
         trainer.callbacks = [Failing()]
         with pytest.raises(ZeroDivisionError):
             trainer.run()
@@ -420,7 +420,7 @@ def test_weights_that_are_no_numbers_take_no_checkpoint_away(world: World, repos
     trainer, _ = make(world, repository, folder, *settings, "optimizer.lr=1e30", "optimizer.weight_decay=1e30")
     checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
-    resume(trainer.job, trainer, checkpoint)
+    resume(trainer, checkpoint, is_newest=True)
     with pytest.raises(NonFiniteLossError, match=r"after step 2 .* not finite, .* no checkpoint is written"):
         trainer.run()
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000001"]
@@ -443,8 +443,8 @@ def test_a_run_does_not_go_on_with_other_data_unasked(world: World, repository: 
     for more in ([], ["data.changed=accept"]):
         trainer, _ = make(world, repository, folder, *settings, *more)
         if more:
-            resume(trainer.job, trainer, read(path, world.group.comm))
+            resume(trainer, read(path, world.group.comm), changed="accept")
             assert trainer.step == 1
         else:
             with pytest.raises(DataError, match=r"changed: 15 of 16 samples .* differ.* data\.changed=accept"):
-                resume(trainer.job, trainer, read(path, world.group.comm))
+                resume(trainer, read(path, world.group.comm))

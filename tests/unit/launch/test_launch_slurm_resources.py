@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError, MeshError, SettingsError
 from hpctrain.job.load import load_job
+from hpctrain.job.settings import Job
 from hpctrain.launch.slurm.resources import (
     SlurmResources,
     check,
@@ -43,14 +44,14 @@ def test_other_times_are_refused_with_those_that_are_allowed(time: str) -> None:
 @pytest.mark.parametrize("time", ["0", "0:00", "00:00:00", "0-0", "UNLIMITED", "unlimited", "INFINITE", "-1"])
 def test_a_job_without_a_time_limit(time: str) -> None:
     batch = replace(EIGHT, time=time)
-    check(batch, CPU_JOB)
+    check(batch, CPU_JOB.run, CPU_JOB.parallel)
     assert (batch.signal_seconds, early_signal_warning(batch)) == (120, "")
 
 
 @pytest.mark.parametrize(("time", "signal"), [("2", 30), ("2:01", 60), ("3", 60), ("4", 90), ("5", 120), ("1-0", 120)])
 def test_a_short_job_has_time_to_train_although_the_signal_comes_early(time: str, signal: int) -> None:
     batch = replace(EIGHT, time=time)
-    check(batch, CPU_JOB)
+    check(batch, CPU_JOB.run, CPU_JOB.parallel)
     assert (batch.signal_seconds, early_signal_warning(batch)) == (signal, "")
 
 
@@ -88,8 +89,8 @@ def test_what_is_no_array_is_refused(array: str) -> None:
         (0, CPU_JOB, 0, 0),
     ],
 )
-def test_gpus_of_a_node(asked: int | None, job: object, has: int | None, gpus: int) -> None:
-    assert num_gpus(asked, job, Site(gpus_per_node=has)) == gpus
+def test_gpus_of_a_node(asked: int | None, job: Job, has: int | None, gpus: int) -> None:
+    assert num_gpus(asked, job.needs_gpus, Site(gpus_per_node=has)) == gpus
 
 
 @pytest.mark.parametrize(
@@ -101,9 +102,9 @@ def test_gpus_of_a_node(asked: int | None, job: object, has: int | None, gpus: i
         (None, GPU_JOB, None, "set the number of GPUs per node with --gpus-per-node"),
     ],
 )
-def test_gpus_that_are_not_there(asked: int | None, job: object, has: int | None, message: str) -> None:
+def test_gpus_that_are_not_there(asked: int | None, job: Job, has: int | None, message: str) -> None:
     with pytest.raises(InputError, match=message):
-        num_gpus(asked, job, Site(gpus_per_node=has))
+        num_gpus(asked, job.needs_gpus, Site(gpus_per_node=has))
 
 
 @pytest.mark.parametrize(("cores", "ranks", "each"), [(64, 8, 8), (64, 3, 21), (4, 4, 1), (0, 100, 0)])
@@ -119,17 +120,17 @@ def test_more_ranks_than_cores_are_refused() -> None:
 @pytest.mark.parametrize("mesh", [["parallel.data=8"], ["parallel.data=2", "parallel.pipeline=4"]])
 def test_a_mesh_fits_its_number_of_ranks_alone(mesh: list[str]) -> None:
     job = load_job(None, mesh)
-    check(EIGHT, job)
+    check(EIGHT, job.run, job.parallel)
     with pytest.raises(MeshError, match="are 12 ranks"):
-        check(replace(EIGHT, nodes=3), job)
+        check(replace(EIGHT, nodes=3), job.run, job.parallel)
 
 
 def test_the_shortest_time_is_a_second_more_than_the_warning() -> None:
     warned = replace(EIGHT, warn_seconds=120)
-    check(replace(warned, time=""), CPU_JOB)
-    check(replace(warned, time="2:01"), CPU_JOB)
+    check(replace(warned, time=""), CPU_JOB.run, CPU_JOB.parallel)
+    check(replace(warned, time="2:01"), CPU_JOB.run, CPU_JOB.parallel)
     with pytest.raises(InputError, match="--time 2:00 is 120 s"):
-        check(replace(warned, time="2:00"), CPU_JOB)
+        check(replace(warned, time="2:00"), CPU_JOB.run, CPU_JOB.parallel)
 
 
 @pytest.mark.parametrize(
@@ -157,6 +158,7 @@ def test_the_shortest_time_is_a_second_more_than_the_warning() -> None:
 def test_what_does_not_fit_is_refused_before_it_waits(
     batch: SlurmResources, settings: list[str], kind: type[HpctrainError], message: str
 ) -> None:
+    job = load_job(None, settings)
     with pytest.raises(kind) as refused:
-        check(batch, load_job(None, settings))
+        check(batch, job.run, job.parallel)
     assert message in str(refused.value)

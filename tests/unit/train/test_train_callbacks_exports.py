@@ -35,6 +35,6 @@ def test_what_is_not_installed_is_refused_with_what_to_install(
 
 def test_each_goes_to_its_place_once(tmp_path: Path) -> None:
     job = Job(run=Run(metrics_to=["prometheus", "tensorboard", "prometheus", "mlflow"]))
-    made = exports(job, RunDir(tmp_path), print)
+    made = exports(job.run, job.model_dump(), RunDir(tmp_path), print)
     assert [type(callback).__name__ for callback in made] == ["Prometheus", "TensorBoard", "Mlflow"]
-    assert exports(Job(), RunDir(tmp_path), print) == []
+    assert exports(Job().run, {}, RunDir(tmp_path), print) == []

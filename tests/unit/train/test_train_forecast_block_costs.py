@@ -25,6 +25,7 @@ from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.train.engines.build_engine import open_blocks
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, median_seconds
+from hpctrain.train.forecast.step_forecast import timing_setup
 from hpctrain.train.forecast.step_overhead import measure_overhead
 
 
@@ -64,7 +65,7 @@ def test_bytes_are_those_of_a_micro_batch(digits: OpenedData, engine: str, split
     settings = ["model.kind=mlp", "model.hidden=[100, 50]", "model.dropout=0", "optimizer.name=adam"]
     job = load_job(None, [*settings, f"model.engine={engine}"])
     blocks = OneByOne(open_blocks(job, digits))
-    costs = measure_blocks(job, digits, Group(Solo()), blocks, 3, splits_backward)
+    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), blocks, 3, splits_backward)
     widths = [64, 100, 100, 100, 50, 50, 50, 10]  # after flatten, linear, relu, dropout, linear, relu, dropout, linear
     assert [its.output_bytes for its in costs] == [3 * width * 4 for width in widths]
     weights = [0, 65 * 100, 0, 0, 101 * 50, 0, 0, 51 * 10]
@@ -80,7 +81,9 @@ def test_bytes_are_those_of_a_micro_batch(digits: OpenedData, engine: str, split
 def test_a_rank_that_shares_out_layers_has_the_costs_of_its_part(digits: OpenedData, engine: str) -> None:
     """The second layer takes 50 of 100 features, and its outputs are summed; the first one gives no gradient."""
     job = load_job(None, ["model.kind=mlp", "model.hidden=[100, 50]", "model.dropout=0", f"model.engine={engine}"])
-    costs = measure_blocks(job, digits, Group(Solo()), open_blocks(job, digits, TensorAxis(size=2)), 3, False)
+    costs = measure_blocks(
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, TensorAxis(size=2)), 3, False
+    )
     assert [its.weight_bytes for its in costs] == [4 * its for its in (0, 65 * 50, 0, 0, 51 * 50, 0, 0, 50 * 5 + 10)]
     sums = {number: its.exchanges for number, its in enumerate(costs) if any(its.exchanges)}
     assert sums == {
@@ -94,14 +97,18 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
     """Of 8 rows it has 4, and exchanges them for one of two samples, 3 channels of 2 by 2, before the last layer."""
     model = ["model.kind=cnn", "model.channels=[3, 3]", "model.hidden=[]", "model.norm=image", f"model.engine={engine}"]
     job = load_job(None, model)
-    whole = measure_blocks(job, digits, Group(Solo()), open_blocks(job, digits), 2, False)
-    costs = measure_blocks(job, digits, Group(Solo()), open_blocks(job, digits, domain=DomainAxis(size=2)), 2, False)
+    whole = measure_blocks(timing_setup(job, digits, Group(Solo())), open_blocks(job, digits), 2, False)
+    costs = measure_blocks(
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, domain=DomainAxis(size=2)), 2, False
+    )
     assert [its.weight_bytes for its in costs] == [its.weight_bytes for its in whole]
     assert sum(its.saved_bytes for its in costs) < 0.7 * sum(its.saved_bytes for its in whole)
     first, second = (Borders("domain", 2 * 8 * 4),), (Borders("domain", 2 * 3 * 4 * 4),)
     sums, rows = (Sum("domain", 2 * 4),) * 2, (AllToAll("domain", 2 * 3 * 1 * 2 * 4),)
     found = [its.exchanges for its in costs if any(its.exchanges)]
-    channels = measure_blocks(job, digits, Group(Solo()), open_blocks(job, digits, TensorAxis(size=2)), 2, False)
+    channels = measure_blocks(
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, TensorAxis(size=2)), 2, False
+    )
     assert not any(isinstance(each, Borders) for its in channels for each in chain(*its.exchanges))
     assert found == [(first, ()), (sums, sums), (second, second), (sums, sums), (rows, rows)]
 
@@ -109,7 +116,7 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
 def test_blocks_that_compute_in_16_bits_are_timed_in_them(digits: OpenedData) -> None:
     settings = ["model.kind=mlp", "model.hidden=[100]", "model.dropout=0", "training.precision=bf16_mixed"]
     job = load_job(None, settings)
-    costs = measure_blocks(job, digits, Group(Solo()), open_blocks(job, digits), 3, False)
+    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), open_blocks(job, digits), 3, False)
     assert [its.output_bytes for its in costs] == [3 * width * 2 for width in (64, 100, 100, 100, 10)]
 
 
@@ -119,7 +126,7 @@ def test_a_module_of_the_users_own_stays_as_it_is(digits: OpenedData, settings: 
     module = torch.nn.Sequential(torch.nn.Flatten(), layers, torch.nn.Linear(20, 10))
     before = {name: its.detach().clone() for name, its in module.named_parameters()}
     job = load_job(None, ["optimizer.name=adam", *settings])
-    costs = measure_blocks(job, digits, Group(Solo()), ModuleBlocks(module), 3, splits_backward=True)
+    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), ModuleBlocks(module), 3, splits_backward=True)
     assert len(costs) == 3
     for name, its in module.named_parameters():
         assert its.grad is None
@@ -134,7 +141,7 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
 ) -> None:
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", f"model.engine={engine}"])
     blocks, alone = open_blocks(job, digits), Group(Solo())
-    costs = measure_blocks(job, digits, alone, blocks, 3, False)
+    costs = measure_blocks(timing_setup(job, digits, alone), blocks, 3, False)
     quick = [replace(its, forward=0.0, backward_input=0.0, backward_weight=0.0, update=0.0) for its in costs]
     seconds = iter([0.25, 1.0])  # of the passes and the update, then of the whole step
 
@@ -143,9 +150,9 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
         return next(seconds)
 
     monkeypatch.setattr("hpctrain.train.forecast.step_overhead.median_seconds", run_once)
-    assert measure_overhead(job, digits, alone, blocks, quick, 3, 2, 1e9) == 0.75
-    assert measure_overhead(job, digits, alone, blocks, quick, 3, 2, 1e3) == 0
-    assert measure_overhead(job, digits, alone, blocks, [replace(costs[0], forward=1.0)], 3, 2, 1e9) == 0
+    assert measure_overhead(timing_setup(job, digits, alone), blocks, quick, 3, 2, 1e9) == 0.75
+    assert measure_overhead(timing_setup(job, digits, alone), blocks, quick, 3, 2, 1e3) == 0
+    assert measure_overhead(timing_setup(job, digits, alone), blocks, [replace(costs[0], forward=1.0)], 3, 2, 1e9) == 0
 
 
 def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
@@ -154,9 +161,9 @@ def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
     """Else meshes with long passes got none, or the noise of these passes."""
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", "model.engine=numpy"])
     blocks, alone, sizes = open_blocks(job, digits), Group(Solo()), set()
-    long = replace(measure_blocks(job, digits, alone, blocks, 3, False)[0], forward=1.0, update=0.0)
+    long = replace(measure_blocks(timing_setup(job, digits, alone), blocks, 3, False)[0], forward=1.0, update=0.0)
     monkeypatch.setattr(step_overhead, "train_step", lambda engine, distribution, batch, *_: sizes.add(len(batch.ids)))
-    measure_overhead(job, digits, alone, blocks, [long], 1000, 3, 1e9)
+    measure_overhead(timing_setup(job, digits, alone), blocks, [long], 1000, 3, 1e9)
     assert sizes == {3 * 2}
 
 

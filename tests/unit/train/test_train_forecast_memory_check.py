@@ -18,7 +18,8 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.build_engine import build_engine, open_blocks
 from hpctrain.train.forecast.block_costs import first_samples
 from hpctrain.train.forecast.free_memory import Room
-from hpctrain.train.forecast.memory_check import explained, least_memory, why_too_large
+from hpctrain.train.forecast.memory_check import explained, why_too_large
+from hpctrain.train.forecast.size_forecast import least_memory
 from hpctrain.train.forecast.step_forecast import open_alone
 
 TEXT = "data.source=text data.context=8 model.width=8 data.path=" + __file__
@@ -76,7 +77,9 @@ def test_what_ranks_divide_or_share_counts_once(
     train: Any, settings: str, ranks: int, ranks_per_node: int, gigabytes: tuple[float, ...]
 ) -> None:
     job = load_job(None, [*MLP, *settings.split()])
-    need = least_memory(job, train, Plan.fit(job.parallel, ranks), ranks_per_node, BILLION)
+    need = least_memory(
+        job.training, job.parallel, job.optimizer, train, Plan.fit(job.parallel, ranks), ranks_per_node, BILLION
+    )
     assert (need.weights / 1e9, need.gradients / 1e9, need.optimizer / 1e9) == gigabytes
 
 

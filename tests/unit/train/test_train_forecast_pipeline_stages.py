@@ -21,9 +21,9 @@ def test_a_cut_in_words() -> None:
 @pytest.mark.parametrize("stages", [1, 2])
 def test_a_reproducible_step_has_the_same_micro_batches_at_any_size(replicas: int, passes: int, stages: int) -> None:
     job = load_job(None, ["training.reproducible=true", "training.batch_size=64"])
-    schedule = step_schedule(job, replicas, stages)
+    schedule = step_schedule(job.training, job.parallel, replicas, stages)
     assert schedule.micro_batches == passes
-    assert largest_micro_batch(job, replicas, schedule) == 8
+    assert largest_micro_batch(job.training, replicas, schedule) == 8
 
 
 def test_a_stage_has_several_chunks() -> None:
