@@ -49,7 +49,7 @@ class Folder:
 
     def sizes(self, name: str) -> dict[str, int]:
         """Only regular files."""
-        with os.scandir(self.path / name) as entries:
+        with os.scandir(name if _is_draft(name) else self.path / name) as entries:
             return {entry.name: entry.stat().st_size for entry in entries if entry.is_file()}
 
     def open(self, name: str, file: str) -> BinaryIO:
@@ -60,26 +60,26 @@ class Folder:
         return open(path, "rb")
 
     def begin(self, name: str) -> str:
-        """A hidden directory."""
+        """A hidden directory. Its name is its whole path, so all ranks write into the folder of the one that began."""
         draft = _hidden(self.path / name, "partial")
         with _explaining(self.path):
             self.path.mkdir(parents=True, exist_ok=True)
             self._tidy()
             draft.mkdir()
-        return draft.name
+        return f"{self.path}/{draft.name}"
 
     def create(self, draft: str, file: str) -> NewFile:
         """It is synced when it is closed."""
-        return _GrowingFile(self.path / draft / file, self.path)
+        return _GrowingFile(Path(draft, file), self.path)
 
     def publish(self, draft: str, name: str) -> None:
         """Rename the directory."""
         final = self.path / name
         with _explaining(self.path):
-            _sync_directory(self.path / draft)
+            _sync_directory(Path(draft))
             if final.exists():
                 os.rename(final, _hidden(final, "replaced"))
-            os.rename(self.path / draft, final)
+            os.rename(draft, final)
             _sync_directory(self.path)
         with contextlib.suppress(OSError):  # the next writer tries again
             self._tidy()
@@ -87,7 +87,7 @@ class Folder:
     def remove(self, name: str) -> None:
         """Hide the directory, then delete it."""
         with _explaining(self.path):
-            if not name.endswith(".partial"):
+            if not _is_draft(name):
                 os.rename(self.path / name, _hidden(self.path / name.lstrip("."), "partial"))
             self._tidy()
 
@@ -152,6 +152,10 @@ def _sync_directory(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _is_draft(name: str) -> bool:
+    return "/" in name
 
 
 def _hidden(final: Path, kind: str) -> Path:

@@ -115,13 +115,11 @@ def test_a_rank_that_cannot_write_is_told_by_all(tmp_path: Path, broken: int) ->
     """And leaves nothing, nor harms what was there."""
 
     def write(comm: Communicator, step: int, breaks: bool) -> str:
-        storage = Folder(tmp_path)
-        draft = begin(comm, storage, step, {})
-        if breaks and comm.rank == broken:
-            draft = replace(draft, storage=Folder(tmp_path / "nowhere"))
-        written = write_snapshot(draft, snapshot.take_snapshot(comm, shards(comm, held(comm, BOTH))))
+        draft = begin(comm, Folder(tmp_path), step, {})
+        unseen = replace(draft, name=f"{tmp_path}/nowhere") if breaks and comm.rank == broken else draft
+        written = write_snapshot(unseen, snapshot.take_snapshot(comm, shards(comm, held(comm, BOTH))))
         try:
-            return str(publish(comm, replace(draft, storage=storage), [written]))
+            return str(publish(comm, draft, [written]))
         except CheckpointError as error:
             return str(error)
 
@@ -140,7 +138,7 @@ class Killed(BaseException):
 
 class DyingFolder(Folder):
     def create(self, draft: str, file: str) -> NoReturn:
-        (self.path / draft / file).write_bytes(b"...")
+        Path(draft, file).write_bytes(b"...")
         raise Killed
 
 
