@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.bench.sizes import parse_sizes
 from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, at_least
+from hpctrain.job.limits import FLAGS
 
 OPERATIONS = ("all_reduce", "shared_all_reduce", "broadcast", "reduce_scatter", "all_gather", "all_to_all")
 DTYPES = {"float32": 4, "float64": 8, "float16": 2, "int32": 4, "int64": 8}
@@ -24,6 +25,7 @@ Measure the collectives of hpctrain and of MPI, among the ranks of this job:
 The columns are those of nccl-tests. On several nodes the ranks of one node, and one rank of each node, are measured as
 well. At the end it prints the best all-reduce by size, and latency and bandwidth of each kind of link.
 """
+_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30}
 
 
 @dataclass(frozen=True)
@@ -108,3 +110,32 @@ def _operations(text: str) -> list[str]:
         if name not in OPERATIONS:
             raise InputError(f'--ops: unknown operation "{name}"; available: {", ".join(OPERATIONS)}')
     return names
+
+
+def parse_sizes(text: str, itemsize: int = 4) -> tuple[int, ...]:
+    """The sizes in "4:256M" (doubled from the first up to the last) or "4,64K,1M", rising.
+
+    Raises InputError for invalid text, and for a size that is not a multiple of `itemsize` bytes.
+    """
+    if ":" in text:
+        first, _, last = text.partition(":")
+        low, high = _bytes(first), _bytes(last)
+        sizes = {low << step for step in range(64) if low << step <= high}
+    else:
+        sizes = {_bytes(part) for part in text.split(",")}
+    if not sizes:
+        raise InputError(f'--sizes "{text}": the first size is larger than the last')
+    for size in sizes:
+        if size % itemsize:
+            raise InputError(f"--sizes: {size} bytes is not a multiple of the element size, {itemsize} bytes")
+    return tuple(sorted(sizes))
+
+
+def _bytes(text: str) -> int:
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([KMG]?)(?:i?B)?", text.strip(), re.IGNORECASE)
+    number = float(found[1]) * _UNITS[found[2].upper()] if found else 0
+    if not 1 <= number <= FLAGS["--sizes"] or number % 1:
+        raise InputError(
+            f'--sizes: "{text}" is not a number of bytes: write 4, 64K, 1M, or several sizes as 4:256M or 4,64K,1M'
+        )
+    return int(number)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.arrays.library import stream_of
+from hpctrain.arrays.library import dtype_name, stream_of
 from hpctrain.arrays.torch_arrays import is_plain
 
 
@@ -55,14 +55,14 @@ def as_bytes(flat: torch.Tensor) -> torch.Tensor:
 
 def describe(flat: torch.Tensor) -> str:
     """A description of what must be the same on all ranks for a tensor that is reduced."""
-    return f"{flat.numel()} {str(flat.dtype).removeprefix('torch.')}"
+    return f"{flat.numel()} {dtype_name(flat.dtype)}"
 
 
 def lengths(parts: Sequence[torch.Tensor]) -> str:
     """The same for a tensor for each rank."""
     counts = [part.numel() for part in parts]
     of = counts[0] if len(set(counts)) == 1 else counts
-    return f"{of} {str(parts[0].dtype).removeprefix('torch.')} for each rank"
+    return f"{of} {dtype_name(parts[0].dtype)} for each rank"
 
 
 def check_alike(what: str, tensor: torch.Tensor, length: int | None, dtype: torch.dtype) -> None:

@@ -17,8 +17,12 @@ from hpctrain.comm.background import Condition, Task
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_buckets import Buckets
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin
-from hpctrain.compat.torch_distributed.torch_collectives import TensorCollectives, Tensors
-from hpctrain.compat.torch_distributed.torch_messages import MessageCollectives
+from hpctrain.compat.torch_distributed.torch_collectives import (
+    MessageCollectives,
+    TensorCollectives,
+    Tensors,
+    all_reduce_sparse,
+)
 from hpctrain.compat.torch_distributed.torch_operands import (
     Operand,
     as_bytes,
@@ -36,7 +40,6 @@ from hpctrain.compat.torch_distributed.torch_operands import (
 from hpctrain.compat.torch_distributed.torch_order import LEAVING, CollectiveOrder
 from hpctrain.compat.torch_distributed.torch_point_to_point import PointToPoint, check_peer
 from hpctrain.compat.torch_distributed.torch_reduction import TorchReduction, reduction_of
-from hpctrain.compat.torch_distributed.torch_sparse import all_reduce_sparse
 from hpctrain.compat.torch_distributed.torch_work import Background, BackgroundWork
 from hpctrain.errors import CommunicationError
 

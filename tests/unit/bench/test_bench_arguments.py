@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.bench.arguments import OPERATIONS, BenchOptions, parse
+from hpctrain.bench.arguments import OPERATIONS, BenchOptions, parse, parse_sizes
 from hpctrain.bench.operations import _MAKERS
-from hpctrain.bench.sizes import parse_sizes
 from hpctrain.errors import InputError
 
 

@@ -3,8 +3,8 @@
     rank 0's gradient buffer  [ a0 | b0 ]      rank 0: a = a0 + a1, and updates the weights of slice a
     rank 1's gradient buffer  [ a1 | b1 ]      rank 1: b = b0 + b1, and updates the weights of slice b
 
-If the node has several NUMA domains, slices are first summed within each (`collectives/numa_domains.py`). With several
-nodes they are then exchanged between nodes, during backward, and may be compressed for this.
+If the node has several NUMA domains, slices are first summed within each (`collectives/node_reduction.py`). With
+several nodes they are then exchanged between nodes, during backward, and may be compressed for this.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.combine import combine, combine_steps, run_steps
 from hpctrain.collectives.group import Group
-from hpctrain.collectives.numa_domains import domain_sum_steps, sources_to_add
+from hpctrain.collectives.node_reduction import domain_sum_steps, sources_to_add
 from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.fence import Fence
