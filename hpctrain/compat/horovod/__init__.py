@@ -14,8 +14,8 @@ from types import ModuleType
 from typing import Any
 
 _NAMES = {
-    "barrier_join": "barrier join",
     "negotiation": "HorovodInternalError",
+    "operations": "barrier join",
     "process_sets": """
         ProcessSet add_process_set cross_rank cross_size global_process_set init is_homogeneous is_initialized
         local_rank local_size mpi_built mpi_enabled mpi_threads_supported nccl_built rank remove_process_set shutdown

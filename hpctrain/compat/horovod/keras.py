@@ -10,7 +10,7 @@ from typing import Any
 import keras
 import numpy as np
 
-from hpctrain.compat.horovod import blocking
+from hpctrain.compat.horovod import operations
 from hpctrain.compat.horovod.process_sets import ProcessSet, global_process_set
 from hpctrain.compat.horovod.process_sets import init as init
 from hpctrain.compat.horovod.process_sets import local_rank as local_rank
@@ -107,7 +107,7 @@ class MetricAverageCallback(keras.callbacks.Callback):  # type: ignore[misc]
         if logs:
             names = sorted(logs)
             means = np.array([float(logs[name]) for name in names])
-            blocking.all_reduce([means], Reduction(Average, size()), None, global_process_set)
+            operations.all_reduce([means], Reduction(Average, size()), None, global_process_set)
             logs.update(zip(names, means.tolist(), strict=True))
 
 

@@ -161,6 +161,11 @@ class Negotiation:
             finally:
                 self.names.release(operation.said.name, operation)
 
+    def run(self, operation: Operation) -> Any:
+        """`submit` and `wait`."""
+        self.submit(operation)
+        return self.wait(operation)
+
     def has_ended(self, operation: Operation) -> bool:
         """Whether `wait` would return immediately."""
         work_while_waiting()

@@ -12,7 +12,6 @@ from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.operation import Op
 from hpctrain.compat.horovod.adasum import adasum_steps
-from hpctrain.compat.horovod.negotiation import Announcement, Operation
 from hpctrain.compat.horovod.sums import ScaleFactors
 
 
@@ -75,14 +74,3 @@ class Reduction:
             else:
                 yield from ring_steps(comm, array, self.op.pairwise)
             self.scaling.apply(array)
-
-
-def all_reduce_operation(name: str, words: str, arrays: Sequence[np.ndarray], reduction: Reduction) -> Operation:
-    """The operation that combines arrays of all ranks in place; `words` describe what must be the same on all."""
-
-    def steps(comm: Communicator) -> Steps[None]:
-        return reduction.steps(comm, arrays)
-
-    summands = [(array.dtype.str, array.size) for array in arrays] if reduction.op.is_sum else []
-    said = Announcement(name, "allreduce", f"{words}, {reduction}", summands, reduction.scaling)
-    return Operation(said, steps, arrays)

@@ -13,10 +13,10 @@ import numpy as np
 import tensorflow as tf
 
 from hpctrain.comm.background import HOW_TO_GET_THREADS, limited_thread_level
-from hpctrain.compat.horovod import blocking
-from hpctrain.compat.horovod.barrier_join import barrier as barrier
-from hpctrain.compat.horovod.barrier_join import join as join
+from hpctrain.compat.horovod import operations
 from hpctrain.compat.horovod.negotiation import HorovodInternalError as HorovodInternalError
+from hpctrain.compat.horovod.operations import barrier as barrier
+from hpctrain.compat.horovod.operations import join as join
 from hpctrain.compat.horovod.process_sets import ProcessSet as ProcessSet
 from hpctrain.compat.horovod.process_sets import add_process_set as add_process_set
 from hpctrain.compat.horovod.process_sets import cross_rank as cross_rank
@@ -120,7 +120,7 @@ def _combined(
         for array in arrays:
             if reduction.prescale != 1:
                 array[...] = array * reduction.prescale
-        blocking.all_reduce(arrays, reduction, name, process_set)
+        operations.all_reduce(arrays, reduction, name, process_set)
         return arrays
 
     @tf.custom_gradient  # type: ignore[untyped-decorator]
@@ -153,7 +153,7 @@ def allgather(tensor: Any, name: str | None = None, process_set: ProcessSet = gl
     """The tensors of all ranks, joined along the first axis, whose length may differ. No gradients."""
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
-        return blocking.all_gather(arrays, name, process_set)
+        return operations.all_gather(arrays, name, process_set)
 
     tensor = tf.convert_to_tensor(tensor)
     (gathered,) = _without_gradient("allgather", compute, [tensor], [tf.TensorShape([None, *tensor.shape[1:]])])
@@ -166,7 +166,7 @@ def broadcast(
     """The tensor of `root_rank`, on every rank. No gradients."""
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
-        blocking.broadcast(arrays, root_rank, name, process_set)
+        operations.broadcast(arrays, root_rank, name, process_set)
         return arrays
 
     tensor = tf.convert_to_tensor(tensor)
@@ -178,7 +178,7 @@ def broadcast_variables(variables: Iterable[Any], root_rank: int, process_set: P
     """Copy the values of `root_rank` to all ranks: of `model.variables`, `optimizer.variables`, or others."""
 
     def compute(arrays: list[np.ndarray]) -> list[np.ndarray]:
-        blocking.broadcast(arrays, root_rank, None, process_set)
+        operations.broadcast(arrays, root_rank, None, process_set)
         return arrays
 
     listed = list(variables)

@@ -9,8 +9,9 @@ from typing import Any
 
 import torch
 
+from hpctrain.compat.horovod.operations import all_reduce_operation
 from hpctrain.compat.horovod.process_sets import ProcessSet, global_process_set
-from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction, all_reduce_operation, named_op
+from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction, named_op
 from hpctrain.compat.horovod.torch_compression import Compression, Compressor
 from hpctrain.compat.horovod.torch_handles import (
     Handle,

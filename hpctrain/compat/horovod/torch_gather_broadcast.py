@@ -9,10 +9,9 @@ import numpy as np
 import torch
 
 from hpctrain.collectives import array_steps
-from hpctrain.collectives.broadcast import broadcast_steps
-from hpctrain.collectives.messages import sendable
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.compat.horovod.negotiation import Announcement, Operation
+from hpctrain.compat.horovod.operations import all_gather_operation, broadcast_operation
 from hpctrain.compat.horovod.process_sets import ProcessSet, global_process_set
 from hpctrain.compat.horovod.torch_allreduce import allreduce, copy_of, grouped_allreduce
 from hpctrain.compat.horovod.torch_handles import (
@@ -38,17 +37,11 @@ def grouped_allgather_async(
     name = process_set.membership.negotiation.names.full("allgather", name)
     arrays = [host_array(copy_of(tensor)) for tensor in tensors]
 
-    def steps(comm: Communicator) -> Steps[list[np.ndarray]]:
-        gathered = []
-        for array in arrays:
-            gathered.append((yield from array_steps.all_gather(comm, array).steps))
-        return gathered
-
     def result(gathered: list[np.ndarray]) -> Tensors:
         return tuple(new_tensor(array, tensor) for array, tensor in zip(gathered, tensors, strict=True))
 
-    said = Announcement(name, "allgather", ", ".join(describe(tensor, any_length=True) for tensor in tensors))
-    return Handle(process_set, Operation(said, steps), result)
+    description = ", ".join(describe(tensor, any_length=True) for tensor in tensors)
+    return Handle(process_set, all_gather_operation(name, description, arrays), result)
 
 
 def grouped_allgather(
@@ -99,15 +92,11 @@ def broadcast_async_(
     target = tensor.detach()
     array = host_array(target)
 
-    def steps(comm: Communicator) -> Steps[None]:
-        return broadcast_steps(comm, sendable(array), process_set.ranks.index(root_rank))
-
     def result(_: None) -> torch.Tensor:
         write_back(array, target)
         return tensor
 
-    said = Announcement(name, "broadcast", f"{describe(tensor)}, root_rank={root_rank}")
-    return Handle(process_set, Operation(said, steps), result)
+    return Handle(process_set, broadcast_operation(name, describe(tensor), [array], root_rank, process_set), result)
 
 
 def broadcast_async(
