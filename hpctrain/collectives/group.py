@@ -77,6 +77,13 @@ class Group:
         tuning: the tables from which "auto" chooses. `thresholds` is its choice for this group, by number of bytes.
     """
 
+    comm: Communicator
+    nodes: Nodes
+    calls: Calls
+    worker: BackgroundWorker
+    _shared_arrays: SharedArrays
+    _receives: defaultdict[tuple[int, int], deque[object]]  # by sender and tag: see `receive_labelled`
+
     ladder = RenamedAttribute("thresholds")
 
     def __init__(
@@ -103,7 +110,7 @@ class Group:
         self.traffic = TrafficCounter()
         recorder = recorder or FlightRecorder(comm.rank, comm.size)
         self.calls = Calls(recorder, comm.gather_objects(recorder.rank), self.traffic)
-        self.comm: Communicator = RecordedCommunicator(comm, self.traffic, self.calls)
+        self.comm = RecordedCommunicator(comm, self.traffic, self.calls)
         self.nodes = Nodes(self.comm)
         self.node_comm = self.nodes.node
         self.topology = self.nodes.topology
@@ -121,8 +128,7 @@ class Group:
             None if parent is None else parent._shared_arrays,
             is_alone=self.size == self.num_nodes,
         )
-        # by sender and tag: see `receive_labelled`
-        self._receives: defaultdict[tuple[int, int], deque[object]] = defaultdict(deque)
+        self._receives = defaultdict(deque)
         self._device_paths = DevicePaths(self.nodes, self.traffic, self._allocate_shared, prove, device_path)
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
