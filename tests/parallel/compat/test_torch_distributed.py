@@ -450,7 +450,7 @@ def test_functional_collectives_and_meshes() -> None:
 def test_differences_are_told_to_all_ranks() -> None:
     rank, size = dist.get_rank(), dist.get_world_size()
     with pytest.raises(
-        dist.DistBackendError, match=r"rank 0: all_reduce \(SUM\) of 3 float32; rank 1.*: .* of 4 float32"
+        dist.DistBackendError, match=r"rank 0: all_reduce \(SUM\) of 3 float32; ranks? 1.*: .* of 4 float32"
     ):
         dist.all_reduce(torch.ones(4 if rank else 3))
     with pytest.raises(dist.DistBackendError, match=r"float32.*int32"):
@@ -511,7 +511,7 @@ def test_a_monitored_barrier_has_its_own_timeout(milliseconds: int) -> None:
 def test_a_rank_that_has_left() -> None:
     part = dist.new_group()
     if dist.get_rank() == 0:
-        with pytest.raises(dist.DistBackendError, match=r"rank 0: all_reduce.*; rank 1.*: nothing: it has destroyed"):
+        with pytest.raises(dist.DistBackendError, match=r"rank 0: all_reduce.*; ranks? 1.*: nothing: it has destroyed"):
             dist.all_reduce(torch.ones(1), group=part)
     dist.destroy_process_group(part)
 
@@ -565,7 +565,7 @@ def test_a_rank_that_has_left_without_what_a_callback_starts() -> None:
     part = dist.new_group()
     future = dist.all_reduce(torch.ones(1), group=part, async_op=True).get_future()
     if dist.get_rank() == 0:
-        with pytest.raises(RuntimeError, match=r"rank 0: all_reduce .* of 2 float32; rank 1.*: "):
+        with pytest.raises(RuntimeError, match=r"rank 0: all_reduce .* of 2 float32; ranks? 1.*: "):
             future.then(lambda _: dist.all_reduce(torch.ones(2), group=part)).wait()
     else:
         future.wait()
