@@ -107,6 +107,7 @@ class Executor:
         """
         self._model = model
         self._batches = batches
+        self._lengths = [len(batch) for batch in batches]
         self._last = plan.placement.num_chunks - 1
         self._scale = scale
         self._messages = plan.messages
@@ -151,30 +152,30 @@ class Executor:
         Those stages get CommunicationError, and must call this too.
         """
         for instruction in self._left:
-            if isinstance(instruction, Send) and len(self._batches[instruction.data.micro_batch]):
+            if isinstance(instruction, Send) and self._lengths[instruction.data.micro_batch]:
                 self._messages.cancel(instruction.data, instruction.peer)
             elif isinstance(instruction, Reduce):
                 with suppress(HpctrainError):  # another rank has raised one as well
                     self._reduce(instruction.chunk)
 
     def _forward(self, instruction: Forward) -> None:
-        batch = self._batches[instruction.micro_batch]
-        if not len(batch) and not self._must_pass:
+        batch, has_samples = self._batches[instruction.micro_batch], self._lengths[instruction.micro_batch] > 0
+        if not has_samples and not self._must_pass:
             return
         inputs = self._take(Activation(instruction.chunk - 1, instruction.micro_batch)) if instruction.chunk else None
         with self._seen(instruction):
-            forward_pass = self._model.forward(batch if len(batch) else batch.placeholder(), instruction.chunk, inputs)
+            forward_pass = self._model.forward(batch if has_samples else batch.placeholder(), instruction.chunk, inputs)
         self._passes[instruction.chunk, instruction.micro_batch] = forward_pass
         if instruction.chunk < self._last:
             self._arrays[Activation(instruction.chunk, instruction.micro_batch)] = forward_pass.outputs
         else:
             sums = self._model.loss(forward_pass)
-            if len(batch):
+            if has_samples:
                 self.metrics[instruction.micro_batch] = sums
 
     def _seen(self, instruction: Forward | Backward | BackwardInput) -> AbstractContextManager[object]:
         """Hides a placeholder from running statistics, also in a backward pass that computes activations again."""
-        return nullcontext() if len(self._batches[instruction.micro_batch]) else self._model.unobserved()
+        return nullcontext() if self._lengths[instruction.micro_batch] else self._model.unobserved()
 
     def _backward(self, instruction: Backward) -> None:
         if forward_pass := self._passes.pop((instruction.chunk, instruction.micro_batch), None):
@@ -201,7 +202,7 @@ class Executor:
         """With respect to the output of the chunk; 0 for a placeholder."""
         if instruction.chunk < self._last:
             return self._take(Gradient(instruction.chunk, instruction.micro_batch))
-        return self._scale if len(self._batches[instruction.micro_batch]) else 0.0
+        return self._scale if self._lengths[instruction.micro_batch] else 0.0
 
     def _give_back(self, instruction: Backward | BackwardInput, gradient: Any) -> None:
         if instruction.chunk:
@@ -212,11 +213,11 @@ class Executor:
         return self._arrivals.pop(data).wait() if data in self._arrivals else self._arrays.pop(data)
 
     def _send(self, instruction: Send) -> None:
-        if num_samples := len(self._batches[instruction.data.micro_batch]):
+        if num_samples := self._lengths[instruction.data.micro_batch]:
             self._messages.send(instruction.data, self._arrays.pop(instruction.data), num_samples, instruction.peer)
 
     def _receive(self, instruction: Receive) -> None:
-        if num_samples := len(self._batches[instruction.data.micro_batch]):
+        if num_samples := self._lengths[instruction.data.micro_batch]:
             self._arrivals[instruction.data] = self._messages.receive(
                 instruction.data, num_samples, instruction.peer, self._model.empty
             )

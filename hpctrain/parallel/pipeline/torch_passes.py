@@ -16,7 +16,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
-from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class TorchChunks:
         self._chunks = chunks
         self._domain = domain
         self._torch_device = next(model.parameters()).device
-        self._dropouts = torch.nn.ModuleList(module for module in model.modules() if isinstance(module, KeyedDropout))
+        self._dropouts = [module for module in model.modules() if isinstance(module, KeyedDropout)]
 
     def _model_inputs(self, batch: Batch) -> Any:
         """The inputs of a micro-batch, as the model takes them."""
@@ -123,7 +123,8 @@ class TorchChunks:
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
         ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))]).to(self._torch_device)
-        key_dropout(self._dropouts, batch.epoch, ids)
+        for dropout in self._dropouts:
+            dropout.key(batch.epoch, ids)
         compute = self._chunks[chunk]
         if self._stage is not None:
             self._stage.begin(chunk, self._model_inputs(batch))
@@ -198,7 +199,8 @@ class TorchChunks:
         Raises ModelError if the previous chunks would get no gradient, because the optimizer would still change their
         weights.
         """
-        key_dropout(self._dropouts, forward_pass.batch.epoch, forward_pass.ids)
+        for dropout in self._dropouts:
+            dropout.key(forward_pass.batch.epoch, forward_pass.ids)
         if not isinstance(gradient, torch.Tensor):
             if not forward_pass.result.requires_grad:
                 raise ModelError(

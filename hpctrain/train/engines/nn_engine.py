@@ -12,11 +12,10 @@ import numpy as np
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.nn.dropout import Dropout, key_dropout
+from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
-from hpctrain.nn.sequential import Sequential
 
 
 @dataclass
@@ -65,7 +64,7 @@ class NnEngine:
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         self.metrics: Sequence[str] = (*loss.metrics, *(["dropped_tokens"] if self._experts else []))
         self._chunks = chunks or {0: model}
-        self._dropouts = Sequential([module for module in model.modules() if isinstance(module, Dropout)])
+        self._dropouts = [module for module in model.modules() if isinstance(module, Dropout)]
         model.train()
 
     @property
@@ -82,7 +81,9 @@ class NnEngine:
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: Any = None) -> NnPass:
         """Dropout and noise are keyed by sample."""
-        key_dropout(self._dropouts, batch.epoch, batch.ids[self._domain.samples(len(batch))])
+        ids = batch.ids[self._domain.samples(len(batch))]
+        for dropout in self._dropouts:
+            dropout.key(batch.epoch, ids)
         if inputs is None:
             inputs = map_arrays(batch.inputs, self._xp.asarray)
         outputs, saved = self._chunks[chunk].forward_pass(inputs)
