@@ -166,9 +166,9 @@ class Distribution:
                 "and use a strategy in which ranks share one model, such as all_reduce"
             )
 
-    def _average(self) -> None:
+    def _average(self, adds_to_means: bool = False) -> None:
         self._check_turns()
-        notes, self._notes = self._exchange() if self._notes is None else self._notes, None
+        notes, self._notes = self._exchange(adds_to_means) if self._notes is None else self._notes, None
         if self._tied.names:
             self._add_stages(notes)
         self._trainable.hand_back(notes[: -self._options.num_notes])
@@ -178,9 +178,10 @@ class Distribution:
         self._gradients, self._started = (), False
         self._options.check(notes[-self._options.num_notes :])
 
-    def _exchange(self) -> Notes:
+    def _exchange(self, adds_to_means: bool = False) -> Notes:
         self.join_hooks.begin_average()
-        notes = np.append(self._trainable.collect(), self._options.notes(self.join_hooks.has_batch))
+        of_model = self._trainable.collect(adds_to_means=adds_to_means)
+        notes = np.append(of_model, self._options.notes(self.join_hooks.has_batch))
         if self._read_gradients:
             self.plan.gradient_sync.finish_everywhere(notes)
         elif not self._passes and not self._has_raised and self.plan.weight_sync.passes_are_collective:
@@ -236,8 +237,8 @@ class Distribution:
         All ranks, if they wait for each other after backward passes and before the optimizer's step.
         """
         if self._read_gradients:
-            for _ in range(number):
-                self._average()
+            for num_earlier in range(self.plan.num_passes - number, self.plan.num_passes):
+                self._average(adds_to_means=num_earlier > 0)
         elif self.plan.gradient_sync.temporary_buffers:
             for _ in range(self._passes, self.plan.num_passes):
                 self.plan.gradient_sync.end_round()

@@ -140,11 +140,11 @@ class Trainable(Protocol):
     def marked(self) -> Sequence[str]:
         """Names of the parameters to which the first notes refer: whether each has a gradient."""
 
-    def collect(self) -> Notes:
+    def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Copy this rank's gradients to the gradient buffers.
 
         Returns its notes: numbers that are summed over all ranks together with the gradients, and passed to
-        `hand_back`.
+        `hand_back`. `adds_to_means`: whether the model has the means of earlier passes of this step, not old ones.
         """
 
     def hand_back(self, notes: Notes) -> None:

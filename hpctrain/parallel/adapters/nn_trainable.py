@@ -175,13 +175,13 @@ class NnTrainable:
         """None: all parameters always have a gradient."""
         return []
 
-    def collect(self) -> Notes:
+    def collect(self, *, adds_to_means: bool = False) -> Notes:
         """The notes are whether gradients of the last step are left, and 1 for this rank.
 
         Every layer of such a model takes part in each pass.
         """
         self.take_changes()
-        are_old = self._are_means and any(bool(view.any()) for view in self._gradients.values())
+        are_old = self._are_means and not adds_to_means and any(bool(view.any()) for view in self._gradients.values())
         return np.array([are_old or self._optimizer.are_used_up, 1.0])
 
     def hand_back(self, notes: Notes) -> None:

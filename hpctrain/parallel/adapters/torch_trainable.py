@@ -190,14 +190,14 @@ class TorchTrainable:
         """All trained parameters."""
         return self._names
 
-    def collect(self) -> Notes:
+    def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Fills in gradients that autograd did not compute.
 
         The notes are: for each parameter whether it has a gradient here, whether all should, 1 for this rank, whether a
         backward pass raised, whether gradients of the last step are left, whether buffers have changed, whether the
         state of each optimizer was changed from outside, and the notes of `Statistics`.
         """
-        are_left = self._placeholders.were_left() or self._gradients.are_old()
+        are_left = self._placeholders.were_left() or (not adds_to_means and self._gradients.are_old())
         marks = self._marks = self._gradients.collect()
         is_whole, has_changed = any(marks) and not self._is_partial, bool(self._buffers.changed())
         flags = is_whole, 1, self._has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
