@@ -595,7 +595,7 @@ def test_ranks_on_several_nodes(group: Group, dtype: torch.dtype) -> None:
         received = torch.empty_like(whole)
         by_messages.all_to_all_single(received, whole, [], []).wait()
         assert torch.equal(received, of_all(length * size, dtype=dtype)[:, rank * length :][:, :length].flatten())
-    with pytest.raises(dist.DistBackendError, match=r"0: all_reduce \(SUM\) of 1 float32; rank 1"):
+    with pytest.raises(dist.DistBackendError, match=r"0: all_reduce \(SUM\) of 1 float32; ranks? 1"):
         by_messages.allreduce([torch.ones(min(rank, 1) + 1)]).wait()
     by_messages.barrier().wait()
     by_messages.shutdown()
