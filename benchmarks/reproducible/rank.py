@@ -51,7 +51,7 @@ def trained(
     settings = Parallel(gradient_sync=gradient_sync)
     plan = Plan.build(group, workload.model, optimizer, settings, accumulate_batches=num_passes, **of_plan)
     hpctrain.distribute(workload.model, optimizer, plan, read_gradients=False)
-    return Training(workload, optimizer, plan.accumulation.num_passes)
+    return Training(workload, optimizer, plan.num_passes)
 
 
 CONTENDERS: Mapping[str, Callable[[Group, Workload], Training]] = {

@@ -54,6 +54,7 @@ def measure(precision: str, shard: str) -> dict[str, float]:
         comm.Barrier()
         reset_high_water()
         optimizer.step()
+        optimizer.zero_grad()
     model(inputs).float().square().mean().backward()
     optimizer.step()
     return {"after backward": after_backward - before, "most in a step": high_water() - before_own}
