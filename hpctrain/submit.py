@@ -25,7 +25,7 @@ from hpctrain.launch.slurm.resources import (
     this_python,
 )
 from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
-from hpctrain.launch.slurm.site import Site, load_site
+from hpctrain.launch.slurm.site import Site, add_site_flags, site_of
 from hpctrain.launch.slurm.snapshot import take_snapshot
 from hpctrain.printable import say
 from hpctrain.run_dir.continued_job import load_continued
@@ -45,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Submit a job; return the exit code."""
     try:
         given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
-        site = _site(given)
+        site = site_of(given)
         batch = _batch(given, site)
         script = render(batch, site)
         say(script, end="")
@@ -75,9 +75,7 @@ def _parser() -> Parser:
     size.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12; 0: none")
     where = parser.add_argument_group("where")
-    where.add_argument("--site", default="", help="site profile: NAME.toml, or a path; see `hpctrain new site`")
-    where.add_argument("--partition", help="instead of the site's")
-    where.add_argument("--account", help="instead of the site's")
+    add_site_flags(where)
     where.add_argument("--container", default="", metavar="IMAGE", help="run in this Apptainer image")
     when = parser.add_argument_group("job")
     when.add_argument("--array", default="", help="e.g. 0-9%%2; %%a in a setting is the number of the element")
@@ -90,19 +88,12 @@ def _parser() -> Parser:
         metavar="N",
         help="time for a last checkpoint before the limit (default: 120; less for jobs under 5 minutes)",
     )
-    when.add_argument("--option", action="append", default=[], metavar="OPTION", help="for sbatch: --option=--qos=a")
     when.add_argument(
         "--snapshot", action="store_true", help="run a copy of the current code, unaffected by later edits"
     )
     when.add_argument("--dry-run", action="store_true", help="print the script, and exit")
     when.add_argument("--follow", action="store_true", help="show the log, and exit with the exit code of the job")
     return parser
-
-
-def _site(given: argparse.Namespace) -> Site:
-    site = load_site(given.site)
-    said = {name: value for name in ("partition", "account") if (value := getattr(given, name))}
-    return site.model_copy(update={**said, "options": [*site.options, *given.option]})
 
 
 def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:

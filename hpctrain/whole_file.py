@@ -128,6 +128,15 @@ def write_json(path: Path, value: Any) -> None:
     write_whole(path, f"{json.dumps(finite(value), indent=2)}\n".encode())
 
 
+def read_json_object(path: Path) -> dict[str, Any] | None:
+    """The content of a file that may not be there yet; None if it cannot be read as a JSON object."""
+    try:
+        content = json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return None
+    return content if isinstance(content, dict) else None
+
+
 def finite(value: Any) -> Any:
     """The value with null for each NaN and infinity, which JSON cannot represent."""
     match value:

@@ -28,7 +28,7 @@ from typing import Any
 
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.launch.environment import slurm_job_id, slurm_restarts
-from hpctrain.whole_file import why_not_written
+from hpctrain.whole_file import read_json_object, why_not_written
 
 LOCK = ".lock"
 SECONDS_FOR_THE_DYING = 5.0
@@ -63,10 +63,11 @@ def hold(directory: Path, instead: str) -> Iterator[None]:
             descriptor, is_new = _open(path)
         stack.callback(os.close, descriptor)
         lock = _lock(descriptor, path)
-        holder = _holder(path)
+        holder = read_json_object(path) or {}
         if not _is_this_job_before(holder) and (lock is _Lock.BUSY or (not is_new and _is_alive(holder, lock, path))):
+            holder = read_json_object(path) or {}  # it may have been written meanwhile
             raise InputError(
-                f"{directory} is in use by another job{_in_words(_holder(path))}: {instead}. If that job and its node "
+                f"{directory} is in use by another job{_in_words(holder)}: {instead}. If that job and its node "
                 f"no longer exist, remove {path}"
             )
         owner = _this_process()
@@ -143,7 +144,7 @@ def _is_alive(holder: dict[str, Any], lock: _Lock, path: Path) -> bool:
     deadline = time.monotonic() + HEARTBEAT_SECONDS * (_MISSED_BEATS if holder else 0.5)
     while time.monotonic() < deadline:
         time.sleep(HEARTBEAT_SECONDS / 10)
-        if (now := _holder(path)) and now != holder:
+        if (now := read_json_object(path)) and now != holder:
             return "heartbeat" in now
     return False
 
@@ -192,15 +193,6 @@ def _this_process() -> dict[str, Any]:
         "slurm_restarts": slurm_restarts(),
         "heartbeat": 0,
     }
-
-
-def _holder(path: Path) -> dict[str, Any]:
-    """The owner according to the file; empty if it has not been written yet."""
-    try:
-        found = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-    return found if isinstance(found, dict) else {}
 
 
 def _is_this_job_before(holder: dict[str, Any]) -> bool:

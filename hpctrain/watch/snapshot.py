@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from collections.abc import Mapping, Sequence
@@ -18,6 +17,7 @@ from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.train.callbacks.metric_history import MetricHistory
 from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
+from hpctrain.whole_file import read_json_object
 
 SILENT_SECONDS = 60.0
 """Seconds without a sign of life after which a run counts as silent."""
@@ -128,8 +128,8 @@ class Watcher:
         """Take a snapshot of the run."""
         # In this order: a summary may be newer than the log and run.json that it is compared with, but never older.
         start = self._newest_start(0)
-        info = _info(_content(self._run_dir.begin))
-        summary = _content(self._run_dir.summary)
+        info = _info(read_json_object(self._run_dir.begin))
+        summary = read_json_object(self._run_dir.summary)
         lines = self._metrics.read()
         world_size = start.world_size or (info.world_size if info else 0)
         ranks = self._ranks.look(world_size)
@@ -187,14 +187,6 @@ def _file_time(run_dir: RunDir) -> float:
         with suppress(OSError):
             times.append(path.stat().st_mtime)
     return max(times)
-
-
-def _content(path: Path) -> dict[str, Any] | None:
-    try:
-        content = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return None
-    return content if isinstance(content, dict) else None
 
 
 def _info(content: dict[str, Any] | None) -> RunInfo | None:

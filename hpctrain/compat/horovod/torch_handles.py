@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.library import dtype_name
 from hpctrain.arrays.torch_arrays import TorchArrays
 from hpctrain.compat.horovod.negotiation import Announcement, HorovodInternalError, Operation
 from hpctrain.compat.horovod.process_sets import ProcessSet
@@ -75,7 +76,7 @@ def describe(tensor: torch.Tensor, any_length: bool = False) -> str:
     shape = [str(length) for length in tensor.shape]
     if any_length and shape:
         shape[0] = "any"
-    return f"{str(tensor.dtype).removeprefix('torch.')} ({', '.join(shape)}) on {tensor.device.type}"
+    return f"{dtype_name(tensor.dtype)} ({', '.join(shape)}) on {tensor.device.type}"
 
 
 def host_array(tensor: torch.Tensor) -> np.ndarray:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.library import dtype_name
 from hpctrain.compat.horovod.torch_handles import host_array
 
 _SEQUENCES: dict[str, type] = {"tuple": tuple, "set": set}
@@ -32,7 +33,7 @@ def pack(value: Any, name: str, arrays: MutableMapping[str, np.ndarray]) -> Any:
             return pack(value.item(), name, arrays)
         case torch.Tensor():
             arrays[name] = host_array(value.detach().contiguous())
-            return {"tensor": name, "dtype": str(value.dtype).removeprefix("torch.")}
+            return {"tensor": name, "dtype": dtype_name(value.dtype)}
         case np.ndarray():
             arrays[name] = value
             return {"array": name}

@@ -6,6 +6,7 @@ or else in slurm/sites there; anything that ends in .toml is a path. `hpctrain n
 
 from __future__ import annotations
 
+import argparse
 import os
 import pwd
 import shlex
@@ -83,6 +84,21 @@ def load_site(name: str) -> Site:
         wrong = dict.fromkeys(str(entry["loc"][0]) for entry in error.errors())
         raise settings_error([f"{path}: {_problem(key, table[key])}" for key in wrong]) from None
     return site.model_copy(update={"scratch": _folder(site.scratch, path)})
+
+
+def add_site_flags(flags: argparse._ArgumentGroup) -> None:
+    """Add the flags that `site_of` reads."""
+    flags.add_argument("--site", default="", help="site profile: NAME.toml, or a path; see `hpctrain new site`")
+    flags.add_argument("--partition", help="instead of the site's")
+    flags.add_argument("--account", help="instead of the site's")
+    flags.add_argument("--option", action="append", default=[], metavar="OPTION", help="for sbatch: --option=--qos=a")
+
+
+def site_of(given: argparse.Namespace) -> Site:
+    """The profile that a command line names, with the changes that it makes. Raises SettingsError."""
+    site = load_site(given.site)
+    changes = {name: value for name in ("partition", "account") if (value := getattr(given, name))}
+    return site.model_copy(update={**changes, "options": [*site.options, *given.option]})
 
 
 def _folder(text: str, profile: Path) -> str:

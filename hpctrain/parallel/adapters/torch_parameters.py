@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.library import dtype_name
 from hpctrain.errors import ModelError
 
 PIECE = 2**17
@@ -109,7 +110,7 @@ def dtypes_of(tensor: torch.Tensor) -> tuple[str, ...]:
     """NumPy's name for the dtype of `on_host`, and the names used in older checkpoints."""
     if tensor.dtype in _SIXTEEN_BITS:
         return "float32", _SIXTEEN_BITS[tensor.dtype]
-    return (str(tensor.dtype).removeprefix("torch."),)
+    return (dtype_name(tensor.dtype),)
 
 
 def from_host(array: np.ndarray, like: torch.Tensor) -> torch.Tensor:
@@ -155,7 +156,7 @@ class ParameterViews:
 
 
 def _kind(tensor: torch.Tensor) -> str:
-    return f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} on {tensor.device}"
+    return f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)} on {tensor.device}"
 
 
 @torch.no_grad()

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
+from hpctrain.collectives.agreement import fingerprint
 from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.layout.parts import num_holders
@@ -45,7 +46,7 @@ class TensorGradients:
         self._alike = [number for number in shared if is_whole[number] and parts]
         self._added = {number: holders[number] for number in shared if not is_whole[number]}
         owned = [(trainable.owned[number].start, trainable.owned[number].stop) for number in shared if parts]
-        if any(its != owned for its in group.comm.gather_objects(owned)):
+        if not all(group.all_equal(fingerprint("owned", *chain(*owned)))):
             raise SettingsError(
                 f"parallel.{axis}={group.size}: the replicas are distributed differently over the nodes: use a "
                 f"parallel.{axis} that divides the number of ranks on each node"

@@ -15,7 +15,7 @@ from hpctrain.job.command_line import parse as parse_job
 from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job
-from hpctrain.launch.slurm.site import load_site
+from hpctrain.launch.slurm.site import add_site_flags, site_of
 from hpctrain.printable import shell_line
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
@@ -115,9 +115,7 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str]) -> StudyOptions:
 
 
 def _slurm(given: argparse.Namespace) -> SlurmOptions:
-    site = load_site(given.site)
-    said = {name: value for name in ("partition", "account") if (value := getattr(given, name))}
-    site = site.model_copy(update={**said, "options": [*site.options, *given.option]})
+    site = site_of(given)
     return SlurmOptions(site, given.nodes or 0, given.time, given.cores_per_rank or 0, given.gpus_per_node, given.mail)
 
 
@@ -155,13 +153,10 @@ def _new_parser() -> Parser:
     slurm.add_argument("--submit", action="store_true", help="a job for each number of ranks, one after the other")
     slurm.add_argument("--nodes", type=positive, metavar="N", help="nodes of the largest job")
     slurm.add_argument("--time", default="", help="time limit of each job in Slurm's notation: 2:00:00")
-    slurm.add_argument("--site", default="", help="site profile: NAME.toml, or a path; see `hpctrain new site`")
-    slurm.add_argument("--partition", help="instead of the site's")
-    slurm.add_argument("--account", help="instead of the site's")
+    add_site_flags(slurm)
     slurm.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
     slurm.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     slurm.add_argument("--mail", default="", metavar="ADDRESS", help="notify when a job ends or fails")
-    slurm.add_argument("--option", action="append", default=[], metavar="OPTION", help="for sbatch: --option=--qos=a")
     return parser
 
 

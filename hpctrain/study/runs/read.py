@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast, get_args
@@ -13,6 +12,7 @@ from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of, has_ended, last_words
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.target import Target, read_lines
+from hpctrain.whole_file import read_json_object
 
 _SECONDS_OF_AN_HOUR = 3600
 _TORN = (HpctrainError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError)
@@ -32,7 +32,7 @@ def finished_run(plan: StudyPlan, planned: PlannedRun, out: Path) -> FinishedRun
 
 def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, FinishedRun]:
     """Read both files; the second matters only if the run completed according to the first."""
-    summary = _summary(planned, out)
+    summary = read_json_object(planned.run_dir(out).summary) or {}
     status, error = _status(summary, planned, out)
     finished = FinishedRun(planned.run_dir(out), summary)
     row: dict[str, Any] = {}
@@ -59,15 +59,6 @@ def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, Fi
         }
     )
     return run, finished
-
-
-def _summary(planned: PlannedRun, out: Path) -> dict[str, Any]:
-    """Empty if there is none."""
-    try:
-        content: dict[str, Any] = json.loads(planned.run_dir(out).summary.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-    return content if isinstance(content, dict) else {}
 
 
 def _status(summary: dict[str, Any], planned: PlannedRun, out: Path) -> tuple[Status, str]:
