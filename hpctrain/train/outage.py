@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 from typing import Any
 
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.whole_file import read_json_object
 
 MOST_STARTS = 5
 """Starts in a row that the store may end before their first step. After the last one the job is not requeued."""
@@ -19,10 +18,7 @@ STARTS = "starts_without_progress"
 
 def earlier_summary(run_dir: RunDir) -> dict[str, Any]:
     """The content of summary.json; empty if there is none that can be read."""
-    with contextlib.suppress(OSError, ValueError):
-        if isinstance(summary := json.loads(run_dir.summary.read_bytes()), dict):
-            return summary
-    return {}
+    return read_json_object(run_dir.summary) or {}
 
 
 def without_progress(before: dict[str, Any], failure: dict[str, Any]) -> dict[str, Any]:
