@@ -29,6 +29,7 @@ from hpctrain.collectives.messages import (
     send_labelled,
     sendable,
 )
+from hpctrain.collectives.operands import shape_but_length
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.background import BackgroundWorker, Task
 from hpctrain.comm.communicator import Communicator, Request, Steps, run, steps_of, wait_for
@@ -208,11 +209,6 @@ def recv(comm: Communicator, array: Any, source: int, tag: int, queue: deque[obj
     """The array, once it is filled; see `receive_labelled`."""
     buffer, result = _filled_in_place(array)
     return ArraySteps(receive_labelled(comm, buffer, array, source, tag, queue), result)
-
-
-def shape_but_length(array: Any) -> str:
-    """The part of the shape that must be the same on all ranks for a concatenation: "(any, 3)"."""
-    return "(any" + "".join(f", {length}" for length in array.shape[1:]) + ")"
 
 
 def _in_place(array: Any) -> tuple[np.ndarray, Callable[[], Any]]:

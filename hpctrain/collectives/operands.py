@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import ArrayLibrary, library_of
-from hpctrain.collectives.array_steps import shape_but_length
 from hpctrain.collectives.calls import PayloadInfo
 from hpctrain.errors import CommunicationError
 
@@ -42,6 +41,11 @@ def any_length(call: str, array: Any) -> PayloadInfo:
     """Description of an input of all_gather: lengths of the first axis may differ."""
     check_readable(call, array)
     return PayloadInfo(array.dtype, array.nbytes, shape_but_length(array))
+
+
+def shape_but_length(array: Any) -> str:
+    """The part of the shape that must be the same on all ranks for a concatenation: "(any, 3)"."""
+    return "(any" + "".join(f", {length}" for length in array.shape[1:]) + ")"
 
 
 def one_for_each(call: str, arrays: Sequence[Any], size: int) -> PayloadInfo:
