@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -14,16 +15,9 @@ from hpctrain.arrays.freed_memory import give_back_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
 from hpctrain.optim.muon import Muon
-from hpctrain.parallel.adapters.nn_buckets import (
-    ABSENT,
-    NnPlace,
-    TransientBuffers,
-    moved,
-    owned_part,
-    replaced,
-    without_values,
-)
+from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
 from hpctrain.parallel.adapters.nn_state import NnState
+from hpctrain.parallel.data.gradient_sync.gradient_sync import TemporaryBuffers
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.memory import StateMemory, private
 from hpctrain.parallel.plan import Plan
@@ -97,13 +91,13 @@ class NnTrainable:
         for slot in slots:
             parameter = self._parameters[slot.index]
             self._group.broadcast(parameter.value)  # ranks that share the memory of the weights all write it
-            value = moved(parameter.value, weights, slot.start)
+            value = _moved(parameter.value, weights, slot.start)
             parameter.value = seen[slot.start : slot.stop].reshape(value.shape)
             self._weights.append((parameter, parameter.value, value))
             if self._transient:
                 parameter.gradient = None
             else:
-                parameter.gradient = self._gradients[slot.index] = moved(
+                parameter.gradient = self._gradients[slot.index] = _moved(
                     parameter.gradient, gradient_buffer, slot.start
                 )
         return Bucket(weights, gradient_buffer, places, [self._named[slot.index][0] for slot in slots])
@@ -116,11 +110,11 @@ class NnTrainable:
         parts, places = {}, []
         for number, (slots, owned, own) in enumerate(zip(self._cuts, self.owned, self._own_weights, strict=True)):
             for slot in slots:
-                parameter, part = self._parameters[slot.index], owned_part(slot, owned)
+                parameter, part = self._parameters[slot.index], _owned_part(slot, owned)
                 first = slot.start + part.start - owned.start
                 parts[parameter] = own[first : first + part.stop - part.start]
                 places.append(NnPlace(parameter, number, slot.start, parameter.value.shape))
-        self.buckets = [replace(its, weights=without_values(its.weights)) for its in self.buckets]
+        self.buckets = [replace(its, weights=_without_values(its.weights)) for its in self.buckets]
         on_demand.watch(self._model, places, [its.weights for its in self.buckets], self._own_weights)
         self._weights = [(parameter, ABSENT, part) for parameter, part in parts.items()]
 
@@ -136,7 +130,7 @@ class NnTrainable:
     def _own(self, number: int, slot: Slot, owned: slice) -> None:
         """Make the optimizer update the owned part of a parameter."""
         name = self._named[slot.index][0]
-        part = owned_part(slot, owned)
+        part = _owned_part(slot, owned)
         self._optimizer.parts[name] = part
         if self._transient:
             first = slot.start + part.start - owned.start
@@ -148,8 +142,8 @@ class NnTrainable:
         slots, kept = self._cuts[number], memory.kept[number]
         flat = memory.allocate(self._parameters[slots[0].index].value, kept.stop - kept.start)
         for slot in slots:
-            part = owned_part(slot, kept)
-            move = partial(moved, flat=flat, start=slot.start + part.start - kept.start, part=part)
+            part = _owned_part(slot, kept)
+            move = partial(_moved, flat=flat, start=slot.start + part.start - kept.start, part=part)
             self._optimizer.move_state(f"{self._named[slot.index][0]}.{kind}", move)
 
     def optimizer_state(self) -> Mapping[str, Mapping[str, Any]]:
@@ -278,7 +272,7 @@ class NnTrainable:
                 self._optimizer.parts[name] = slice(0, size)
                 for kind in self._optimizer.slots:
                     zeros = private(own, size).reshape(shape)
-                    self._optimizer.move_state(f"{name}.{kind}", partial(replaced, by=zeros))
+                    self._optimizer.move_state(f"{name}.{kind}", partial(_replaced, by=zeros))
         values = {name: its.value for name, its in self._named}
         shapes = {name: value.shape for name, value in values.items()}
         NnState(values, shapes, self._optimizer, updates=True).load(state)
@@ -299,3 +293,88 @@ class NnTrainable:
         self._in_pass = False
         if self._transient:
             self._transient.end()
+
+
+class TransientBuffers:
+    """Opens the gradient buffer of a bucket before the first layer adds to it, and reports when the last one has."""
+
+    def __init__(
+        self, model: Any, cuts: Sequence[Sequence[Slot]], parameters: Sequence[Any], buffers: TemporaryBuffers
+    ) -> None:
+        self._cuts = cuts
+        self._parameters = parameters
+        self._buffers = buffers
+        self._open: set[int] = set()
+        self._uses = [0] * len(cuts)  # for each bucket, the number of uses by layers, each of which adds to a gradient
+        self._filled: Callable[[int], object]
+        self.stop: list[Callable[[], object]] = []  # each removes a callback
+        buckets = {parameters[slot.index]: number for number, slots in enumerate(cuts) for slot in slots}
+        for module, times in Counter(model.modules()).items():  # a layer may be used several times
+            if len(list(module.modules())) == 1 and module.named_parameters():
+                numbers = [buckets[parameter] for _, parameter in module.named_parameters()]
+                for number in numbers:
+                    self._uses[number] += times
+                self.stop.append(module.before_backward(partial(self._before, numbers)))
+                self.stop.append(module.after_backward(partial(self._after, numbers)))
+        self._left = [*self._uses]  # remaining uses in this pass
+
+    def watch(self, filled: Callable[[int], object]) -> None:
+        """Call `filled(number)` when all gradients of a bucket are complete."""
+        self._filled = filled
+
+    def end(self) -> None:
+        """End the backward pass."""
+        for number in tuple(self._open):
+            self._close(number)
+        self._left = [*self._uses]
+
+    def _before(self, numbers: Sequence[int]) -> None:
+        for number in set(numbers) - self._open:
+            if not self._left[number]:
+                raise ModelError(
+                    "a layer adds to a gradient that has already been summed over ranks, because it is called more "
+                    "often than it is listed in the model's modules(): use parallel.shard=optimizer"
+                )
+            slots = self._cuts[number]
+            gradient_buffer = self._buffers.open(number, self._parameters[slots[0].index].value)
+            self._open.add(number)
+            for slot in slots:
+                parameter = self._parameters[slot.index]
+                parameter.gradient = gradient_buffer[slot.start : slot.stop].reshape(parameter.value.shape)
+
+    def _after(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._left[number] -= 1
+            if self._left[number] == 0:
+                self._close(number)
+                self._filled(number)
+
+    def _close(self, number: int) -> None:
+        self._open.discard(number)
+        for slot in self._cuts[number]:
+            self._parameters[slot.index].gradient = None
+
+
+def _without_values(array: Any) -> Any:
+    """An array of the same shape and dtype, without memory."""
+    return np.broadcast_to(np.zeros_like(array, shape=1), array.shape)
+
+
+def _owned_part(slot: Slot, owned: slice) -> slice:
+    """The owned elements of a parameter."""
+    start, stop = max(slot.start, owned.start), min(slot.stop, owned.stop)
+    start = min(start, slot.stop)
+    return slice(start - slot.start, max(start, stop) - slot.start)
+
+
+def _moved(array: Any, flat: Any, start: int, part: slice = slice(None)) -> Any:
+    """A view of 1-D `flat` from `start` on, filled with the elements of `array`; with its shape if all elements fit."""
+    own = array.reshape(-1)[part]
+    view = flat[start : start + own.size]
+    view[...] = own
+    return view.reshape(array.shape) if own.size == array.size else view
+
+
+def _replaced(array: Any, by: Any) -> Any:
+    """Returns `by`: the array is replaced."""
+    return by

@@ -13,7 +13,7 @@ from typing import Any
 from hpctrain.arrays.library import host_buffer, library_of
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.group import Group
-from hpctrain.parallel.adapters.nn_buckets import ABSENT, NnPlace
+from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
