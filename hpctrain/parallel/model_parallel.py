@@ -80,9 +80,8 @@ def share_layers(
     layers: Any
     if is_torch(model):
         from hpctrain.nn.torch_operator import torch_axis
-        from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+        from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings
         from hpctrain.parallel.tensor.torch_placement_check import check
-        from hpctrain.parallel.tensor.torch_placement_findings import PlacementFindings
         from hpctrain.tracing.torch_deferred_init import standing_in, without_memory
 
         def check_on_first() -> PlacementFindings | None:
@@ -198,12 +197,12 @@ def share_images(model: Any, example_inputs: Any, axis: Group, group: Group) -> 
     Returns a `trainable.SharedLayers`. Raises ModelError, on all ranks, if they would not compute the same as one
     process; the model then has the weights of rank 0.
     """
-    from hpctrain.parallel.domain.torch_images import SharedImages
-    from hpctrain.parallel.domain.torch_rows_check import check, find_cut
+    from hpctrain.parallel.domain.torch_split_check import check, find_cut
+    from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
     cut = ranks.each(lambda: find_cut(model, example_inputs))
     broadcast_all(model, group)
-    shared = SharedImages(model, cut, domain_axis(axis), axis)
+    shared = SplitSamples(model, cut, domain_axis(axis), axis)
     ranks.each(lambda: check(shared, example_inputs, axis))
     return shared

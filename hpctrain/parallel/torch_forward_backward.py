@@ -18,7 +18,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.domain.torch_images import SharedImages
+from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.plan import Plan
@@ -151,7 +151,7 @@ def _agree_on_batch(distribution: Distribution, model: torch.nn.Module, inputs: 
 def _chunks_of(model: torch.nn.Module, layers: SharedLayers | None) -> TorchChunks:
     """The passes of a distributed model, of which ranks divide `layers`."""
     loss, stage = Loss(UserLoss()), model if isinstance(model, TorchStage) else None
-    if isinstance(layers, SharedImages):
+    if isinstance(layers, SplitSamples):
         return TorchChunks(model, layers.chunks, loss, layers.part, stage)
     return TorchChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
 

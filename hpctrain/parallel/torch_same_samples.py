@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 from zlib import crc32
 
@@ -20,8 +21,8 @@ def checksum(samples: Any) -> int:
     return found
 
 
-def agree_on(model: torch.nn.Module, group: Group, *given: Any) -> None:
-    """Check that these ranks have the same samples, and the same state of random numbers. All of these ranks.
+def agree_on(model: torch.nn.Module, axes: Sequence[Group], *given: Any) -> None:
+    """Check that the ranks on these axes have the same samples, and give them the same random numbers. All of them.
 
     Raises ModelError, on all of them, if samples differ.
     """
@@ -29,8 +30,10 @@ def agree_on(model: torch.nn.Module, group: Group, *given: Any) -> None:
     device = next(model.parameters()).device
     random = random_state(device)
     drawn = crc32(random.numpy().data) if model.training else 0
-    if not check_same_samples(group, samples, drawn):
-        set_random_state(device, group.broadcast(random))
+    if not check_same_samples(axes[0], samples, drawn, axes[1:]):
+        for axis in axes:
+            random = axis.broadcast(random)
+        set_random_state(device, random)
 
 
 def random_state(device: torch.device) -> torch.Tensor:

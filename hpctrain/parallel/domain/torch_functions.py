@@ -15,9 +15,9 @@ from torch.nn import functional
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
-from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode
 from hpctrain.parallel.domain.torch_sequences import OF_SEQUENCES
 from hpctrain.parallel.domain.torch_shapes import OF_SHAPES, mean
+from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode
 
 Lengths = int | Sequence[int]
 """Lengths for the rows and each further dim, or one for all."""

@@ -1,4 +1,4 @@
-"""Implementations of torch functions for sequences of which each rank has some positions; see `torch_rows`."""
+"""Implementations of torch functions for sequences of which each rank has some positions; see `torch_slabs`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.nn import functional
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.domain.nn_attention import OwnHeads, heads_of_ranks
-from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
 
 
 def vectors(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:

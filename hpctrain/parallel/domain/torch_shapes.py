@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.parallel.domain.torch_rows import Handler, Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 

@@ -28,6 +28,7 @@ class TorchStage(torch.nn.Module):
     Attributes:
         chunks: functions that compute each chunk, by its number in the whole model.
         weight_gradients: computes those of its layers.
+        first_blocks: the name of the first block of each chunk of the whole model.
         needs_inputs: whether each chunk needs the inputs of the whole model in each pass; see `begin`.
     """
 
@@ -83,6 +84,7 @@ class TorchStage(torch.nn.Module):
         # not registered, because their modules are already submodules of this one
         object.__setattr__(self, "chunks", stage.chunks)
         self._blocks = blocks
+        self.first_blocks = [blocks.names[numbers.start] for numbers in ranges]
         self.needs_inputs = isinstance(blocks, ForwardBlocks)
         self._splits_backward = schedule.splits_backward
         self._is_closed = False

@@ -24,7 +24,7 @@ from torch.autograd.function import once_differentiable
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
-from hpctrain.parallel.domain.torch_rows import rows_of
+from hpctrain.parallel.domain.torch_slabs import rows_of
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import among_zeros, take_part
@@ -32,17 +35,10 @@ from hpctrain.parallel.tensor.placements import (
     parameter_parts,
     parts_of_linear,
 )
-from hpctrain.parallel.tensor.torch_nested_layers import compute_padded
-from hpctrain.parallel.tensor.torch_placement_findings import (
-    Cuts,
-    DropoutCalls,
-    PartialGradients,
-    PlacementFindings,
-    share_dropout,
-)
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.parallel.tensor.torch_split_conv import share_channels
-from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear
+from hpctrain.parallel.tensor.torch_split_dropout import Cuts, DropoutCalls, split_dropout
+from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, split_linear
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.torch_same_samples import agree_on
 from hpctrain.tracing.torch_deferred_init import materialize
@@ -58,6 +54,19 @@ _UNDIVIDED_ATTENTION = (
 )
 
 
+@dataclass(frozen=True)
+class PlacementFindings:
+    """Results of the check of placements, needed to compute correctly.
+
+    Attributes:
+        dropouts: names of dropout layers that get divided activations.
+        partial: parameters that all ranks have completely, but for which each computes only a part of the gradient.
+    """
+
+    dropouts: Mapping[str, Cuts] = field(default_factory=dict)
+    partial: Sequence[str] = ()
+
+
 class PlacedLayers:
     """This rank's part of a torch module. Created from the complete module, which only `place` changes.
 
@@ -66,7 +75,10 @@ class PlacedLayers:
         axis: the ranks that divide it.
         placements: by the names of layers.
         parts: this rank's part of each divided parameter, by name.
+        like_functions: for functions of the split layers, the function of torch that treats the dims alike.
     """
+
+    like_functions: ClassVar[Mapping[Any, Any]] = {split_linear: torch.nn.functional.linear}
 
     def __init__(
         self,
@@ -86,6 +98,7 @@ class PlacedLayers:
         self.parts: dict[str, Parts] = {}
         self._matrices: dict[str, Matrix] = {}  # matrices of the linear layers with a placement
         self._undo: list[Callable[[], object]] = []
+        self._found = PlacementFindings()
         self._dropouts: dict[str, Cuts] = {}
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
         for name, its in self.placements.items():
@@ -208,6 +221,13 @@ class PlacedLayers:
         materialize(self.model.parameters())
         self._arrange()
 
+    def placed_copy(self) -> PlacedLayers:
+        """This rank's part of a copy of the module, for trial passes. Before `place`."""
+        copy = PlacedLayers(copy_structure(self.model), self.placements, self.axis)
+        copy.expect(self._found)
+        copy.place()
+        return copy
+
     def check_stages(self) -> None:
         """Raise ModelError if stages of the module cannot be divided."""
         if self._shared:
@@ -277,13 +297,13 @@ class PlacedLayers:
         for name, layer in self._layers.items():
             has_parts = any(its.startswith(f"{name}.") for its in self.placements)
             if has_parts and isinstance(layer, torch.nn.TransformerEncoderLayer):
-                self._undo.append(compute_padded(layer))
+                self._undo.append(_compute_padded(layer))
         for name, cuts in self._dropouts.items():
             calls = DropoutCalls(cuts)
-            self._undo.append(share_dropout(self._layers[name], calls, self.axis))
+            self._undo.append(split_dropout(self._layers[name], calls, self.axis))
             self._undo.append(self.model.register_forward_pre_hook(calls.begin_pass).remove)
         if self._partial:
-            self._undo.append(PartialGradients(self.model, self._partial, self.axis.sum).close)
+            self._undo.append(_PartialGradients(self.model, self._partial, self.axis.sum).close)
         if self._ranks:
             agree = self.model.register_forward_pre_hook(lambda _, *given: self.agree(*given), with_kwargs=True)
             self._undo.append(agree.remove)
@@ -298,7 +318,7 @@ class PlacedLayers:
 
     def expect(self, found: PlacementFindings) -> None:
         """Use the results of the placement check for these layers. Before `place`."""
-        self._dropouts = dict(found.dropouts)
+        self._found, self._dropouts = found, dict(found.dropouts)
         self._partial = [self.model.get_parameter(name) for name in found.partial]
 
     def _gather(self, own: torch.Tensor, parts: Parts) -> torch.Tensor:
@@ -307,9 +327,30 @@ class PlacedLayers:
         whole = self._group.all_reduce(among_zeros(own.contiguous().view(bits), parts))
         return whole.view(own.dtype)  # type: ignore[no-any-return]
 
+    @staticmethod
+    def change_samples(output: torch.Tensor, change: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
+        """Apply a function that moves samples or positions to an output of the module, which may have split classes."""
+        if not isinstance(output, SplitLogits):
+            return change(output)
+        changed = change(output.plain())
+        return SplitLogits.of(changed, output.classes) if len(changed) else changed  # no loss is computed without any
+
     def agree(self, *given: Any) -> None:
         """See `agree_on`. All ranks of the axis."""
-        agree_on(self.model, self._group, *given)
+        with torch._C.DisableTorchFunction():  # on the domain axis, compare only the rows of this rank
+            agree_on(self.model, [self._group], *given)
+
+
+def copy_structure(model: torch.nn.Module) -> torch.nn.Module:
+    """A separate module whose parameters use the same memory."""
+    memo: dict[int, Any] = {id(its): torch.nn.Parameter(its.detach(), its.requires_grad) for its in model.parameters()}
+    for module in model.modules():  # computed tensors that layers keep cannot be copied with their graph
+        made = (its for its in vars(module).values() if isinstance(its, torch.Tensor) and its.grad_fn)
+        memo |= {id(its): its.detach().clone() for its in made}
+    try:
+        return deepcopy(model, memo)
+    except Exception as error:  # attributes of a module may raise any error
+        raise ModelError(f"placements: to check them, the model must be copied, but this fails: {error}") from error
 
 
 def _take(
@@ -324,7 +365,9 @@ def _take(
 
 
 def _as_logits(classes: SplitClasses, _: Any, __: Any, output: torch.Tensor) -> torch.Tensor:
-    return SplitLogits.of(output, classes)
+    logits = SplitLogits.of(output, classes)
+    vars(logits).update(vars(output))  # which rows it has, on the domain axis
+    return logits
 
 
 def _alike(tensor: torch.Tensor, optimizers: Sequence[torch.optim.Optimizer]) -> list[torch.Tensor]:
@@ -338,3 +381,85 @@ def _part_of(tensor: torch.Tensor, parts: Parts) -> torch.Tensor:
     if is_stand_in(tensor) and all(len(its.ranges) == 1 for its in parts):
         return tensor[tuple(slice(its.ranges[0].start, its.ranges[0].stop) for its in parts)]
     return take_part(tensor, parts)  # type: ignore[no-any-return]
+
+
+def _compute_padded(layer: torch.nn.TransformerEncoderLayer) -> Callable[[], None]:
+    """Make a layer compute nested tensors with padding and a mask; returns a function that undoes this.
+
+    Without gradients a `torch.nn.TransformerEncoder` removes the padding: its layers get a nested tensor, which split
+    layers cannot compute.
+    """
+    forward = layer.forward
+
+    def padded(src: torch.Tensor, *given: Any, **named: Any) -> torch.Tensor:
+        if not src.is_nested:
+            return forward(src, *given, **named)
+        lengths = [len(sample) for sample in src.unbind()]
+        whole = src.to_padded_tensor(0.0)
+        is_padding = torch.arange(whole.shape[1]) >= torch.tensor(lengths)[:, None]
+        outputs = forward(whole, *given, **{**named, "src_key_padding_mask": is_padding.to(whole.device)})
+        return torch.nested.as_nested_tensor([one[:length] for one, length in zip(outputs, lengths, strict=True)])
+
+    layer.forward = padded  # type: ignore[method-assign]
+    return partial(delattr, layer, "forward")
+
+
+class _PartialGradients:
+    """Sums the gradients of parameters that are complete on every rank, if each rank computes only a part of them.
+
+    Only gradients from the module itself are summed. Other gradients, such as that of a penalty in the loss, are the
+    same on all ranks.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        parameters: Sequence[torch.nn.Parameter],
+        add_up: Callable[[torch.Tensor], torch.Tensor],
+    ) -> None:
+        """`add_up` returns the sum over the ranks, which all call it in the same order."""
+        partial_ones = {*parameters}
+        self._places: list[tuple[dict[str, Any], str, torch.nn.Parameter]] = [
+            (module._parameters, name, parameter)
+            for module in model.modules()
+            for name, parameter in module._parameters.items()
+            if parameter in partial_ones
+        ]
+        self._add_up = add_up
+        self._depth = 0  # of calls: stages, and activations that are computed again, begin inside the model
+        self._hooks: list[RemovableHandle] = []
+        for module in model.modules():
+            if not partial_ones.isdisjoint(module.parameters()):
+                self._hooks.append(module.register_forward_pre_hook(self._begin))
+                self._hooks.append(module.register_forward_hook(self._end, always_call=True))
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _begin(self, *_: Any) -> None:
+        if not self._depth:
+            for parameters, name, parameter in self._places:
+                parameters[name] = _SumGradient.apply(parameter, self._add_up)  # type: ignore[no-untyped-call]
+        self._depth += 1
+
+    def _end(self, *_: Any) -> None:
+        self._depth = max(self._depth - 1, 0)  # others' hooks may have failed before `_begin`
+        if not self._depth:
+            for parameters, name, parameter in self._places:
+                parameters[name] = parameter
+
+
+class _SumGradient(torch.autograd.Function):
+    """The same numbers, in the same memory."""
+
+    @staticmethod
+    def forward(ctx: Any, parameter: torch.Tensor, add_up: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
+        ctx.add_up = add_up
+        with torch._C.DisableTorchFunctionSubclass():  # it may be freed until its own module computes
+            return parameter.detach()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
+        return ctx.add_up(gradient), None

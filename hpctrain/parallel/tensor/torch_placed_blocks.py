@@ -22,8 +22,8 @@ from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.tensor.placements import Column, own_placements
-from hpctrain.parallel.tensor.torch_placed import PlacedLayers
-from hpctrain.parallel.tensor.torch_placement_check import check, copy_structure
+from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
+from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.tracing.torch_deferred_init import why_whole
 
 

@@ -13,7 +13,6 @@ can be checked that is larger than the memory of this process.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
 from functools import partial
 from itertools import chain, combinations
 from typing import Any
@@ -28,9 +27,9 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
-from hpctrain.parallel.tensor.torch_placed import PlacedLayers
-from hpctrain.parallel.tensor.torch_placement_findings import Cuts, PlacementFindings
+from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
+from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
 from hpctrain.tracing.torch_pytree import call_with, tensors_in
@@ -143,18 +142,6 @@ def _of_rank(whole: torch.Tensor, axis: TensorAxis) -> torch.Tensor:
     """The block of a rank in the last dim."""
     own = block(whole.shape[-1], axis.size, axis.rank)
     return whole[..., own.start : own.stop]
-
-
-def copy_structure(model: torch.nn.Module) -> torch.nn.Module:
-    """A separate module whose parameters use the same memory."""
-    memo: dict[int, Any] = {id(its): torch.nn.Parameter(its.detach(), its.requires_grad) for its in model.parameters()}
-    for module in model.modules():  # computed tensors that layers keep cannot be copied with their graph
-        made = (its for its in vars(module).values() if isinstance(its, torch.Tensor) and its.grad_fn)
-        memo |= {id(its): its.detach().clone() for its in made}
-    try:
-        return deepcopy(model, memo)
-    except Exception as error:  # attributes of a module may raise any error
-        raise ModelError(f"placements: to check them, the model must be copied, but this fails: {error}") from error
 
 
 def _refuse_blind(whole: RecordedPass, smallest: float) -> None:

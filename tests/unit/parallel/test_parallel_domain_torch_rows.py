@@ -13,7 +13,7 @@ from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
 from hpctrain.parallel.domain.torch_functions import HANDLERS
-from hpctrain.parallel.domain.torch_rows import Rows, RowsMode, rows_of
+from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 
 SAMPLES, CHANNELS = 3, 4
 OWN = range(4), range(4, 9)

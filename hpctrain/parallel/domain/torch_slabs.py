@@ -11,7 +11,7 @@ rank has.
     flatten                            needs whole images: every rank gets all rows, and continues like one process
     shape, size                        are those of whole images
     anything else                      is assumed to compute each row independently, such as an activation function.
-                                       `torch_rows_check` tests this before training
+                                       `torch_split_check` tests this before training
 
 So the code of the module sees whole images. Tensors that it makes itself, such as a mask or numbers of positions, are
 whole on each rank, which takes its rows of them where they meet those of images.

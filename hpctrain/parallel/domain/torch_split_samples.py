@@ -1,0 +1,242 @@
+"""Domain parallelism for a user's torch module: whole samples go in, whole outputs for some of them come out.
+
+The module is called with this rank's rows of all images, or positions of all sequences; both are called rows here. At
+the end ranks exchange rows for samples, as in built-in models: each gets the whole outputs of some samples, and calls
+the loss function with them. So the gradients of all ranks can be summed.
+
+The other axes do not depend on this one. The ranks that split a layer have the same rows, and a pipeline stage sends
+its rows to the rank that has the same ones in the next stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate, count, pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from hpctrain.collectives.group import Group
+from hpctrain.errors import ModelError
+from hpctrain.layout.slabs import DomainPart, slabs
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.parallel.domain.torch_functions import HANDLERS
+from hpctrain.parallel.domain.torch_layers import to_samples
+from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.torch_same_samples import agree_on
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+
+
+@dataclass(frozen=True)
+class RowLayout:
+    """Where the inputs of a module and of its layers have their rows, for samples of any size.
+
+    Attributes:
+        dim: of the input tensors, counted from the end, that contains the rows.
+        which: numbers of the tensors that have rows; others are whole on each rank, such as a time for each sample.
+        grain: the part of each rank begins at a multiple of this number of rows.
+        layer_dims: for each layer, by name, the dims of the rows in the inputs of its calls; None: an input is whole.
+    """
+
+    dim: int
+    which: Sequence[int]
+    grain: int = 1
+    layer_dims: Mapping[str, set[int | None]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, inputs: Any, dim: int) -> RowLayout:
+        """The first tensor has rows, and so do those with the same length in this dim."""
+        tensors = [*tensors_in(inputs)]
+        has_rows = (x.dim() > -dim and x.shape[dim] == tensors[0].shape[dim] for x in tensors)
+        return cls(dim, tuple(number for number, has in enumerate(has_rows) if has))
+
+    def height(self, inputs: Any) -> int:
+        """Number of rows. Raises ModelError if it differs between tensors."""
+        heights = {
+            x.shape[self.dim] if x.dim() > -self.dim else 0
+            for number, x in enumerate(tensors_in(inputs))
+            if number in self.which
+        }
+        if len(heights) != 1:
+            raise ModelError(
+                f"with domain=..., {len(self.which)} inputs of the model must have the same number of rows or "
+                f"positions, as in example_inputs, but they have {' and '.join(map(str, sorted(heights)))}"
+            )
+        return heights.pop()
+
+    def rows(self, inputs: Any, size: int) -> Rows:
+        """The rows of each of `size` ranks. Raises ModelError if there are too few."""
+        height = self.height(inputs)
+        if height < size * self.grain:
+            cells = f", which the model reduces by a factor of up to {self.grain}," * (self.grain > 1)
+            raise ModelError(
+                f"domain={size}: images of {height} rows{cells} are too small for {size} ranks: use "
+                f"domain={max(height // self.grain, 1)} or less, or larger images"
+            )
+        return Rows(tuple(slabs(height, size, self.grain)), self.dim)
+
+
+class SplitSamples:
+    """A module whose images or sequences are split among the ranks of the domain axis, which have the same weights.
+
+    Attributes:
+        model: the module, which is not changed; or this rank's stage of it.
+        layout: of its rows.
+        axis: the ranks.
+        layers: the layers of the module that are split among the ranks of the tensor axis, if any.
+        part: which samples' outputs this rank gets.
+        chunks: functions that compute this rank's chunks of the module, by their numbers. All ranks of both axes.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        layout: RowLayout,
+        axis: DomainAxis,
+        layers: PlacedLayers | None = None,
+        groups: Sequence[Group] = (),
+    ) -> None:
+        """`groups`: the ranks of this axis and of the tensor axis, to check that they get the same samples."""
+        self.model, self.layout, self.axis, self.layers, self._groups = model, layout, axis, layers, groups
+        self.part = DomainPart(axis.rank, axis.size, takes_whole=True)
+        self.chunks: Mapping[int, Callable[[Any], Any]] = {0: self.compute}
+        like = layers.like_functions if layers else {}
+        self._handlers = {**HANDLERS, **{own: HANDLERS[of_torch] for own, of_torch in like.items()}}
+        self._may_call = False
+        self._hook: Any = None
+
+    def __deepcopy__(self, memo: object) -> SplitSamples:
+        """Itself: a copy of the module, for example with averaged weights, refuses the same calls."""
+        return self
+
+    def mode(self) -> RowsMode:
+        """A new mode for one pass."""
+        return RowsMode(self.axis, self._handlers)
+
+    def compute(self, inputs: Any) -> Any:
+        """From whole samples, the same on all ranks of the axis, to this rank's block of the outputs.
+
+        All ranks of the axis. Raises ModelError, on all of them, for samples that cannot be split.
+        """
+        self.agree(inputs)
+        return self.compute_rows(self.mode(), self.layout.rows(inputs, self.axis.size), inputs)
+
+    def compute_rows(self, mode: RowsMode, rows: Rows, inputs: Any) -> Any:
+        """As `compute`, with these `rows` of the inputs."""
+        own = self._own_rows(mode, inputs, rows)
+        with self._calls(), mode:
+            outputs = call_with(self.model, own)
+        return self._own_samples(outputs, len(next(tensors_in(inputs))))
+
+    def keep(self, stage: torch.nn.Module, chunks: Mapping[int, Any], first_blocks: Sequence[str]) -> None:
+        """Restrict this to the stage of the module on this rank, which has these `chunks`.
+
+        `first_blocks`: the name of the first block of each chunk of the whole module. Raises ModelError, on all stages,
+        if a chunk cannot know the dim of its rows.
+        """
+        dims: list[int | None] = [None]
+        for name in first_blocks[1:]:
+            dim, *others = self.layout.layer_dims[name]
+            if others:
+                raise ModelError(
+                    f'domain={self.axis.size}: a stage begins with "{name}", which the model calls for activations of '
+                    "different kinds: use a separate layer for each call, or another parallel.cut"
+                )
+            dims.append(dim)
+        self.model, last = stage, len(first_blocks) - 1
+        self.chunks = {
+            number: partial(self._compute_chunk, chunk, dims[number], is_first=number == 0, is_last=number == last)
+            for number, chunk in chunks.items()
+        }
+
+    def _compute_chunk(self, chunk: Any, dim: int | None, x: Any, *, is_first: bool, is_last: bool) -> Any:
+        """From whole samples, or from the result of the previous chunk, which has its rows in `dim`."""
+        mode, num_samples = self.mode(), len(next(tensors_in(x)))
+        if is_first:
+            x = self._own_rows(mode, x)
+        elif dim is not None:
+            mode.mark(x, self._rows_of_ranks(x.shape[dim], dim))
+        if not is_first and getattr(chunk, "inputs", None) is not None:  # it runs the `forward` of the whole module
+            chunk.inputs = self._own_rows(mode, chunk.inputs)
+        with mode:
+            outputs = chunk(x)
+        return self._own_samples(outputs, num_samples) if is_last else outputs
+
+    def _rows_of_ranks(self, num_own: int, dim: int) -> Rows:
+        """The rows of an activation from another stage, of which each rank only knows its own number."""
+        numbers = np.zeros(self.axis.size, np.int64)
+        numbers[self.axis.rank] = num_own
+        of_ranks = [number or num_own for number in self.axis.sum(numbers).tolist()]  # 0 if a rank is timed alone
+        return Rows(tuple(range(start, stop) for start, stop in pairwise([0, *accumulate(of_ranks)])), dim)
+
+    def _own_rows(self, mode: RowsMode, inputs: Any, rows: Rows | None = None) -> Any:
+        """This rank's part of whole inputs."""
+        of_ranks = rows or self.layout.rows(inputs, self.axis.size)
+        numbers, own = count(), mode.own(of_ranks)
+
+        def take(whole: torch.Tensor) -> torch.Tensor:
+            if next(numbers) not in self.layout.which:
+                return whole
+            return mode.mark(whole.narrow(self.layout.dim, own.start, len(own)).contiguous(), of_ranks)
+
+        return each_tensor(inputs, take)
+
+    def _own_samples(self, outputs: Any, num_samples: int) -> Any:
+        """Exchange the rows of outputs for samples."""
+        found = [*tensors_in(outputs)]
+        has_rows_first = any((rows := rows_of(x)) and rows.dim == -x.dim() for x in found)
+        if not found or has_rows_first or any(x.shape[:1] != (num_samples,) for x in found):
+            raise ModelError("with domain=..., a model must return tensors of shape (samples, ...)")
+
+        def exchange(rows: Rows | None, x: torch.Tensor) -> torch.Tensor:
+            return to_samples(x, self.axis, rows.ranges, rows.dim) if rows else x[self.part.samples(num_samples)]
+
+        def of_output(x: torch.Tensor) -> torch.Tensor:
+            change = partial(exchange, rows_of(x))
+            return self.layers.change_samples(x, change) if self.layers else change(x)
+
+        return each_tensor(outputs, of_output)
+
+    def agree(self, *samples: Any) -> None:
+        """See `agree_on`. All ranks of both axes."""
+        if self._groups:
+            agree_on(self.model, self._groups, *samples)
+
+    def take_over(self) -> None:
+        """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
+        self._hook = self.model.register_forward_pre_hook(self._refuse_call)
+
+    def _refuse_call(self, *_: Any) -> None:
+        if torch.is_grad_enabled() and not self._may_call:
+            raise ModelError(
+                "several ranks compute the images of this model together: call hpctrain.forward_backward(model, "
+                "loss_fn, inputs, targets) instead of forward, loss and backward. In torch.no_grad() a rank "
+                "computes complete images"
+            )
+
+    @contextmanager
+    def _calls(self) -> Iterator[None]:
+        before, self._may_call = self._may_call, True
+        try:
+            yield
+        finally:
+            self._may_call = before
+
+    @contextmanager
+    def whole(self) -> Iterator[None]:
+        """Context in which a rank may compute whole samples alone, with whole layers. All ranks of the tensor axis."""
+        with self._calls(), self.layers.whole() if self.layers else nullcontext():
+            yield
+
+    def restore(self, optimizers: Sequence[Any] = ()) -> None:
+        """Let the module compute as before. All ranks of the tensor axis."""
+        self._hook.remove()
+        if self.layers:
+            self.layers.restore(optimizers)
