@@ -63,8 +63,8 @@ def attention(
     rows.check_apart()
     if heads < size:
         raise ModelError(
-            f"{size} ranks exchange positions for attention heads, but there are only {heads}: use "
-            f"domain={heads} or less, or more heads"
+            f"{size} ranks exchange positions for attention heads, but there are only {heads} here: use "
+            f"domain={heads} or less, or more heads; with tensor=..., their number must be at least domain x tensor"
         )
     own = OwnHeads.of(ranks.axis, rows.ranges, heads, key.shape[-3])
     given = [its.flatten(0, -4).transpose(1, 2).flatten(2) for its in (query, key, value)]
