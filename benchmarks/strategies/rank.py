@@ -32,10 +32,10 @@ from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
 from hpctrain.layout.blocks import block
 from hpctrain.nn import torch_loss
-from hpctrain.nn.blocks import build_stage
 from hpctrain.optim.build import build_torch_optimizer
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.train.engines.build_engine import open_blocks
+from hpctrain.parallel.divisible import build_stage
+from hpctrain.train.build_model import open_blocks
 from hpctrain.train.engines.torch_engine import TorchEngine
 
 LONGEST = 2  # times the samples of all others, for a run that has not come to the target

@@ -24,11 +24,12 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.sections.training import Training
 from hpctrain.job.settings import Model
-from hpctrain.models.build import torch_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes, tensor_axis
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.model_parallel import tensor_axis
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.train.engines.build_loss import build_loss
@@ -61,7 +62,8 @@ def batch_of(model: str) -> tuple[np.ndarray, np.ndarray]:
 def blocks_of(model: str, axis: TensorAxis | None = None) -> Any:
     """The same weights for all contenders."""
     settings, shape, outputs, _ = MODELS[model]
-    return torch_blocks(settings, input_shape=shape, num_outputs=outputs, seed=0, dtype="float32", axis=axis)
+    blocks = built_in_model(settings, input_shape=shape, num_outputs=outputs, seed=0, dtype="float32")
+    return split_model(blocks, ModelAxes(tensor=axis)) if axis else blocks
 
 
 def alone(model: str) -> Step:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpctrain.job.composition_of_models import RULES_OF_MODELS
+from hpctrain.job.composition_of_models import RULES_OF_LOOPS, RULES_OF_MODELS
 from hpctrain.job.problem import Problem, Rule
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
@@ -121,6 +121,8 @@ RULES: tuple[Rule, ...] = (
     ),
 )
 
+_OF_LOOPS = ("training.precision", "model.engine")
+
 
 def check_composition(job: Job) -> Iterator[Problem]:
     """All combinations of settings in a job that are not supported, with alternatives.
@@ -131,9 +133,20 @@ def check_composition(job: Job) -> Iterator[Problem]:
     yield from unused(job)
     strategy = Parallel().strategy if job.parallel.strategy == "auto" else job.parallel.strategy
     rules = (*RULES, *STRATEGY_FACTS[strategy].rules)
-    yield from (Problem(rule.keys, _both(job, rule)) for rule in rules if rule.breaks(job))
+    yield from (_problem(job, rule) for rule in rules if rule.breaks(job))
 
 
-def _both(job: Job, rule: Rule) -> str:
+def check_loop(settings: Job) -> list[Problem]:
+    """The same for a user's own loop, which has only a few settings besides those of `parallel`."""
+    if refused := [_problem(settings, rule) for rule in RULES_OF_LOOPS if rule.breaks(settings)]:
+        return refused
+    return [
+        problem
+        for problem in check_composition(settings)
+        if all(key.startswith("parallel.") or key in _OF_LOOPS for key in problem.keys)
+    ]
+
+
+def _problem(job: Job, rule: Rule) -> Problem:
     settings = " and ".join(f"{key}={value_in_words(job, key)}" for key in rule.keys)
-    return f"{settings} cannot be combined: {rule.reason}"
+    return Problem(rule.keys, f"{settings}{' cannot be combined' * (len(rule.keys) > 1)}: {rule.reason}")

@@ -10,18 +10,16 @@ from collections.abc import Callable
 from hpctrain.job.problem import Rule
 from hpctrain.job.settings import Job, Parallel
 
-Says = Callable[[Job], bool]
-
 
 def _has_stages(job: Job) -> bool:
     return job.parallel.pipeline != 1
 
 
-def _shares_out_layers(job: Job) -> bool:
+def _splits_layers(job: Job) -> bool:
     return job.parallel.tensor != 1
 
 
-def _not_for_a_gan(key: str, asked: Says) -> Rule:
+def _not_for_a_gan(key: str, asked: Callable[[Job], bool]) -> Rule:
     """A setting that applies to single layers."""
     return Rule(
         (key, "model.kind"),
@@ -43,11 +41,11 @@ def _without_stages(key: str, advice: str) -> Rule:
     )
 
 
-def _shares_out_experts(job: Job) -> bool:
+def _splits_experts(job: Job) -> bool:
     return job.parallel.experts != 1
 
 
-def _shares_out_images(job: Job) -> bool:
+def _splits_samples(job: Job) -> bool:
     return job.parallel.domain != 1
 
 
@@ -72,12 +70,12 @@ RULES_OF_MODELS = (
     ),
     Rule(
         ("parallel.tensor", "training.reproducible"),
-        lambda job: _shares_out_layers(job) and job.training.reproducible,
+        lambda job: _splits_layers(job) and job.training.reproducible,
         "the rounding of activations would depend on the number of ranks: use parallel.tensor=1",
     ),
     Rule(
         ("data.partition", "model.kind", "parallel.tensor"),
-        lambda job: job.data.partition == "feature" and (job.model.kind != "mlp" or not _shares_out_layers(job)),
+        lambda job: job.data.partition == "feature" and (job.model.kind != "mlp" or not _splits_layers(job)),
         "data.partition=feature distributes the inputs of an mlp whose layers several ranks compute: use "
         "model.kind=mlp with parallel.tensor=2 or more, or data.partition=auto",
     ),
@@ -85,7 +83,7 @@ RULES_OF_MODELS = (
         ("parallel.tensor_communication", "parallel.tensor", "parallel.sequence_parallel"),
         lambda job: (
             job.parallel.tensor_communication == "central"
-            and (job.parallel.sequence_parallel or not _shares_out_layers(job))
+            and (job.parallel.sequence_parallel or not _splits_layers(job))
         ),
         "central communication needs several ranks for each layer: use parallel.tensor=2 or more, and no "
         "sequence_parallel",
@@ -97,39 +95,39 @@ RULES_OF_MODELS = (
     ),
     Rule(
         ("parallel.sequence_parallel", "parallel.tensor"),
-        lambda job: job.parallel.sequence_parallel and not _shares_out_layers(job),
+        lambda job: job.parallel.sequence_parallel and not _splits_layers(job),
         "positions are divided among the ranks of parallel.tensor: use parallel.tensor=2 or more",
     ),
     _not_for_a_gan("parallel.pipeline", _has_stages),
-    _not_for_a_gan("parallel.tensor", _shares_out_layers),
-    _not_for_a_gan("parallel.domain", _shares_out_images),
+    _not_for_a_gan("parallel.tensor", _splits_layers),
+    _not_for_a_gan("parallel.domain", _splits_samples),
     _not_for_a_gan("parallel.shard", lambda job: job.parallel.shard == "parameters"),
     _not_for_a_gan("training.precision", lambda job: job.training.precision != "full"),
     _not_for_a_gan("training.checkpoint_activations", lambda job: job.training.checkpoint_activations),
     Rule(
-        ("parallel.domain", "model.factory"),
-        lambda job: _shares_out_images(job) and bool(job.model.factory),
-        "in a job this only works with built-in models: use model.kind=cnn, or your own loop",
+        ("parallel.domain", "training.checkpoint_activations", "model.factory"),
+        lambda job: _splits_samples(job) and job.training.checkpoint_activations and bool(job.model.factory),
+        "ranks only exchange the borders of your model's images in its first pass: use checkpoint_activations=false",
     ),
     Rule(
-        ("parallel.domain", "parallel.pipeline"),
-        lambda job: _shares_out_images(job) and _has_stages(job) and job.model.kind == "cnn",
+        ("parallel.domain", "parallel.pipeline", "model.kind"),
+        lambda job: _splits_samples(job) and _has_stages(job) and job.model.kind == "cnn" and not job.model.factory,
         "after the convolutions of a cnn ranks compute different samples, which pipeline stages do not "
         "support: use parallel.pipeline=1, or parallel.domain=1",
     ),
     Rule(
         ("parallel.domain", "parallel.sequence_parallel"),
-        lambda job: _shares_out_images(job) and job.parallel.sequence_parallel,
+        lambda job: _splits_samples(job) and job.parallel.sequence_parallel,
         "both divide the positions of sequences: omit parallel.sequence_parallel, or use parallel.domain=1",
     ),
     Rule(
         ("parallel.domain", "training.loss"),
-        lambda job: _shares_out_images(job) and job.reconstructs and job.model.kind == "unet",
+        lambda job: _splits_samples(job) and job.reconstructs and job.model.kind == "unet",
         "this loss needs complete images, which no rank has: use training.loss=mse, or parallel.domain=1",
     ),
     Rule(
         ("parallel.domain", "training.reproducible"),
-        lambda job: _shares_out_images(job) and job.training.reproducible,
+        lambda job: _splits_samples(job) and job.training.reproducible,
         "the rounding of gradients would depend on how images are divided: use parallel.domain=1",
     ),
     Rule(
@@ -140,23 +138,23 @@ RULES_OF_MODELS = (
     ),
     Rule(
         ("model.experts", "parallel.tensor"),
-        lambda job: _has_experts(job) and _shares_out_layers(job),
+        lambda job: _has_experts(job) and _splits_layers(job),
         "experts are not divided, but distributed as a whole: use parallel.experts instead of "
         "parallel.tensor, or model.experts=1",
     ),
     Rule(
         ("parallel.experts", "model.experts"),
-        lambda job: _shares_out_experts(job) and not _has_experts(job),
+        lambda job: _splits_experts(job) and not _has_experts(job),
         "this needs a built-in transformer with several experts: use model.experts=2 or more, or parallel.experts=1",
     ),
     Rule(
         ("parallel.experts", "training.reproducible"),
-        lambda job: _shares_out_experts(job) and job.training.reproducible,
+        lambda job: _splits_experts(job) and job.training.reproducible,
         "the rounding of gradients would depend on the number of ranks: use parallel.experts=1",
     ),
     Rule(
         ("parallel.experts", "parallel.balance"),
-        lambda job: _shares_out_experts(job) and job.parallel.balance == "measured",
+        lambda job: _splits_experts(job) and job.parallel.balance == "measured",
         "ranks wait for each other in each layer, so their speeds cannot be measured: use parallel.balance=equal",
     ),
     Rule(
@@ -165,3 +163,46 @@ RULES_OF_MODELS = (
         "with 16-bit scores tokens would use other experts: use training.precision=full, or model.experts=1",
     ),
 )
+
+
+def _needs_torch_in_a_loop(key: str, asked: Callable[[Job], bool], advice: str) -> Rule:
+    return Rule(
+        (key,),
+        lambda job: job.model.engine != "torch" and asked(job),
+        f"in your own loop this only supports torch modules, not layers of hpctrain.nn: {advice}",
+    )
+
+
+RULES_OF_LOOPS = (
+    Rule(
+        ("parallel.experts",),
+        _splits_experts,
+        "experts can only be distributed for built-in models, with `python -m hpctrain.train`: omit experts=...",
+    ),
+    Rule(
+        ("parallel.sequence_parallel",),
+        lambda job: job.parallel.sequence_parallel,
+        "this only works with built-in models and `python -m hpctrain.train`: omit sequence_parallel=...",
+    ),
+    Rule(
+        ("parallel.balance",),
+        lambda job: job.parallel.balance != "equal",
+        "in your own loop you choose the samples of each rank: omit balance=...",
+    ),
+    Rule(
+        ("training.precision",),
+        lambda job: job.training.precision == "fp16_mixed",
+        "this needs a loss scale that changes between steps, which only `python -m hpctrain.train` supports: use "
+        "bf16_mixed",
+    ),
+    Rule(
+        ("parallel.pipeline", "training.accumulate"),
+        lambda job: _has_stages(job) and job.training.accumulate > 1,
+        "forward_backward() gets all samples of a step at once, and divides them: use micro_batches=... instead of "
+        "accumulate_batches=...",
+    ),
+    _needs_torch_in_a_loop("parallel.pipeline", _has_stages, "use pipeline=1, or a job file"),
+    _needs_torch_in_a_loop("parallel.domain", _splits_samples, "use a job file"),
+    _needs_torch_in_a_loop("parallel.shard", lambda job: job.parallel.shard == "parameters", 'use shard="gradients"'),
+)
+"""What a job can do, and a user's own loop cannot."""

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 from hpctrain.job.check import check
-from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, nearest_setting, sections, written
 from hpctrain.job.limits import past_limits
 from hpctrain.job.problem import Problem, settings_error
 from hpctrain.job.sections.section import Section
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.source import JobSource, Tables
+
+S = TypeVar("S", bound=Section)
 
 
 def load_job(path: str | Path | None = None, overrides: Sequence[str] = ()) -> Job:
@@ -57,30 +58,18 @@ def validate(source: JobSource) -> tuple[Job, list[Problem]]:
     return job, problems
 
 
-def load_parallel(values: dict[str, Any], others: Mapping[str, dict[str, Any]] | None = None) -> Parallel:
-    """Section `parallel` of a job, given from Python, validated together with `others`. Raises SettingsError.
+def load_parallel(values: dict[str, Any]) -> Parallel:
+    """`load_section` for the section `parallel`."""
+    return load_section(Parallel, values)
 
-    `others`: related settings of other sections, by the names of these sections.
-    """
-    kind = sections()["parallel"]
-    known = {key: value for key, value in values.items() if key in kind.model_fields}
-    section, wrong = _validate("parallel", kind, known)
-    assert isinstance(section, Parallel)
-    job = Job.model_validate({"parallel": section, **(others or {})})
-    problems = [*_unknown({"parallel": values}), *wrong] or list(check_composition(job))
-    if problems:
+
+def load_section(kind: type[S], values: dict[str, Any]) -> S:
+    """One section, given from Python. Raises SettingsError; its combination with other settings is not checked."""
+    name = next(name for name, other in sections().items() if other is kind)
+    section, wrong = _validate(name, kind, {key: value for key, value in values.items() if key in kind.model_fields})
+    if problems := [*_unknown({name: values}), *wrong]:
         raise settings_error([problem.text for problem in problems])
     return section
-
-
-def check_settings(values: dict[str, Any]) -> None:
-    """Raise SettingsError for values that are not allowed; settings have names such as "training.clip_norm"."""
-    problems: list[Problem] = []
-    for name, value in values.items():
-        section, _, key = name.partition(".")
-        problems += _validate(section, sections()[section], {key: value})[1]
-    if problems:
-        raise settings_error([problem.text for problem in problems])
 
 
 def _unknown(tables: Tables) -> Iterator[Problem]:
@@ -121,7 +110,7 @@ def _table(tables: Tables, section: str) -> dict[str, Any]:
     return table if isinstance(table, dict) else {}
 
 
-def _validate(section: str, kind: type[Section], table: dict[str, Any]) -> tuple[Section, list[Problem]]:
+def _validate(section: str, kind: type[S], table: dict[str, Any]) -> tuple[S, list[Problem]]:
     """The section, with defaults instead of invalid values, and a problem for each of those."""
     large = dict(past_limits(section, table))
     table = {key: value for key, value in table.items() if key not in large}

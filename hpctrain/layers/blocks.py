@@ -15,12 +15,17 @@ from hpctrain.errors import ModelError
 from hpctrain.layers.branches import parts_by_name
 from hpctrain.layers.builder import Builder, Draw, NnBuilder
 from hpctrain.layers.spec import LayerSpec, Shape
-from hpctrain.layers.split import split_model
-from hpctrain.layout.parts import whole_shape
-from hpctrain.nn.blocks import Stage
+from hpctrain.layers.split import SplitModel
+from hpctrain.layout.parts import Parts, whole_shape
+from hpctrain.layout.slabs import DomainPart
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.module import Parameter
+from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import Axes, Note, without_communication
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Stage
 
 NewBuilder = Callable[[Sequence[LayerSpec], Axes], Builder[Any]]
 """The class of a builder with its first arguments, such as `partial(TorchBuilder, "float32", seed)`."""
@@ -34,37 +39,74 @@ class LayerBlocks:
     Args:
         layers: of the whole model.
         input_shape: of one sample.
-        axes: the ranks that split the model.
         builder: for the engine.
         draw: the initial weights of the whole model.
-
-    Raises ModelError if the ranks cannot divide the model.
+        sequence_parallel: the ranks that split layers also split the positions between them.
+        splits_inputs: they also split the features of the inputs.
     """
 
     def __init__(
-        self, layers: Sequence[LayerSpec], input_shape: Shape, axes: Axes, builder: NewBuilder, draw: Draw
+        self,
+        layers: Sequence[LayerSpec],
+        input_shape: Shape,
+        builder: NewBuilder,
+        draw: Draw,
+        *,
+        sequence_parallel: bool = False,
+        splits_inputs: bool = False,
     ) -> None:
-        self._axes, self._builder, self._draw = axes, builder, draw
-        self._own = split_model(layers, input_shape, axes)
+        self._own, self._builder, self._draw = SplitModel(layers, input_shape), builder, draw
+        self._sequence_parallel, self._splits_inputs = sequence_parallel, splits_inputs
+        self._axes: Axes = DomainAxis(), TensorAxis(), ExpertAxis()
         self.notes: Sequence[str] = ()
         self.names = [str(index) for index in range(len(layers))]
-        self.domain = self._own.domain
-        self.parts = parts_by_name(dict(zip(self.names, self._own.layers, strict=True)))
-        _, tensor, _ = axes
-        if tensor.size > 1 and not self.parts:
-            raise ModelError(f"parallel.tensor={tensor.size}: no layer of the model has that many outputs")
+
+    def split_samples(self, axes: ModelAxes) -> None:
+        """By the rules of the layers."""
+        self._own = self._own.split_samples(axes.domain)
+
+    def split_layers(self, axes: ModelAxes) -> None:
+        """By the rules of the layers."""
+        tensor, shape = axes.tensor, self._own.input_shape
+        if self._sequence_parallel:
+            tensor = replace(tensor, positions=shape[0])
+        if self._splits_inputs:
+            tensor = replace(tensor, features=prod(shape))
+        self._own, self._axes = self._own.split_layers(tensor), (axes.domain, tensor, axes.experts)
+
+    def split_experts(self, axes: ModelAxes) -> None:
+        """By the rules of the layers."""
+        self._own = self._own.split_experts(axes.experts)
+
+    def check_split(self, axes: ModelAxes) -> None:
+        """The rules have checked each layer."""
+        if axes.tensor.size > 1 and not self.parts:
+            raise ModelError(f"parallel.tensor={axes.tensor.size}: no layer of the model has that many outputs")
+
+    @property
+    def domain(self) -> DomainPart:
+        """Ranks read only their part of each sample."""
+        return self._own.domain
+
+    @property
+    def parts(self) -> Mapping[str, Parts]:
+        """Of split layers, and of experts."""
+        return parts_by_name(dict(zip(self.names, self._own.layers, strict=True)))
 
     @property
     def num_weights(self) -> Sequence[int]:
         """From shapes: allocates nothing."""
         return [sum(counts.values()) for counts in count_weights(self._own.layers, self._axes)]
 
-    def check(self, inputs: np.ndarray, *, same_bits: bool) -> None:
+    def check_blocks(self, *, same_bits: bool) -> None:
         """Does nothing: the model is defined by its blocks."""
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Allocates only these blocks, and a block whose weights they use."""
         return self._build(self._axes, chunks)
+
+    def free_others(self, stage: Stage) -> None:
+        """Does nothing: they were never created."""
 
     def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
         """Creates new blocks each time."""
@@ -78,9 +120,10 @@ class LayerBlocks:
 
     def _draw_parts(self, shapes: Mapping[str, Shape]) -> Iterator[tuple[str, np.ndarray]]:
         """This rank's parts of the initial weights. One whole parameter is in memory at a time."""
-        whole = {name: whole_shape(self.parts[name]) if name in self.parts else shape for name, shape in shapes.items()}
+        parts = self.parts
+        whole = {name: whole_shape(parts[name]) if name in parts else shape for name, shape in shapes.items()}
         for name, array in self._draw(whole):
-            yield name, read_part(array.__getitem__, self.parts[name]) if name in self.parts else array
+            yield name, read_part(array.__getitem__, parts[name]) if name in parts else array
 
 
 def count_weights(layers: Sequence[LayerSpec], axes: Axes) -> Iterator[dict[Parameter, int]]:

@@ -21,46 +21,59 @@ from hpctrain.layers.spec import LayerSpec, PositionSplit, RowSplit, Shape, spli
 from hpctrain.layout.parts import Part
 from hpctrain.layout.slabs import WHOLE, DomainPart, slabs
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.without_communication import Axes
 from hpctrain.parallel.tensor.features import Features, require_gathered
 
 
 @dataclass(frozen=True)
 class SplitModel:
-    """One rank's part of a model: its layers, its part of each sample, and the classes whose logits it returns."""
+    """One rank's part of a model, at first all of it. Its methods raise ModelError if ranks cannot split it.
+
+    Attributes:
+        layers: this rank's.
+        input_shape: of a whole sample.
+        domain: its part of each sample.
+        classes: those whose logits it returns; None: all.
+    """
 
     layers: Sequence[LayerSpec]
-    domain: DomainPart
-    classes: Features
+    input_shape: Shape
+    domain: DomainPart = WHOLE
+    classes: Features = None
 
+    def split_samples(self, axis: DomainAxis) -> SplitModel:
+        """By the rows of images, or the positions of tokens."""
+        first = self.layers[0]
+        if axis.size == 1:
+            return self
+        if isinstance(first, EmbeddingSpec):
+            layers, part = _split_tokens(self.layers, self.input_shape[0], first.width, axis)
+        else:
+            layers, part = _split_images(self.layers, self.input_shape, axis)
+        return replace(self, layers=layers, domain=part)
 
-def split_model(layers: Sequence[LayerSpec], input_shape: Shape, axes: Axes) -> SplitModel:
-    """This rank's part, for samples of `input_shape`. Raises ModelError if the ranks cannot divide the model."""
-    domain, tensor, experts = axes
-    first, part, given = layers[0], WHOLE, None
-    if domain.size > 1 and isinstance(first, EmbeddingSpec):
-        layers, part = _split_tokens(layers, input_shape[0], first.width, domain)
-    elif domain.size > 1:
-        layers, part = _split_images(layers, input_shape, domain)
-    if tensor.positions:
-        layers = _split_sequence(layers, tensor)
-    if tensor.size > 1 and tensor.features:
-        if tensor.features < tensor.size:
-            raise ModelError(
-                f"data.partition=feature with parallel.tensor={tensor.size}: a sample has only {tensor.features} "
-                f"numbers, so some ranks would have none: use parallel.tensor={tensor.features} or less"
-            )
-        given = Part.of(tensor.features, tensor.size, tensor.rank)
-        part = replace(part, features=given.ranges[0])
-    # The logits of tokens stay split like their vectors: together they may be larger than the rest of the model.
-    gathers = not isinstance(first, EmbeddingSpec)
-    layers, classes = split_features(layers, tensor, input_shape, given, gathers=gathers)
-    if gathers:
-        require_gathered(layers[-1].kind, classes)
-    if experts.size > 1:
-        layers = [layer.split_experts(experts) for layer in layers]
-    return SplitModel(layers, part, classes)
+    def split_layers(self, axis: TensorAxis) -> SplitModel:
+        """By their features; also the positions between them and the inputs, if `axis` says so."""
+        layers, part, given = _split_sequence(self.layers, axis) if axis.positions else self.layers, self.domain, None
+        if axis.size > 1 and axis.features:
+            if axis.features < axis.size:
+                raise ModelError(
+                    f"data.partition=feature with parallel.tensor={axis.size}: a sample has only {axis.features} "
+                    f"numbers, so some ranks would have none: use parallel.tensor={axis.features} or less"
+                )
+            given = Part.of(axis.features, axis.size, axis.rank)
+            part = replace(part, features=given.ranges[0])
+        # The logits of tokens stay split like their vectors: together they may be larger than the rest of the model.
+        gathers = not isinstance(self.layers[0], EmbeddingSpec)
+        layers, classes = split_features(layers, axis, self.input_shape, given, gathers=gathers)
+        if gathers:
+            require_gathered(layers[-1].kind, classes)
+        return replace(self, layers=layers, domain=part, classes=classes)
+
+    def split_experts(self, axis: ExpertAxis) -> SplitModel:
+        """Each rank gets some whole experts."""
+        return replace(self, layers=[layer.split_experts(axis) for layer in self.layers]) if axis.size > 1 else self
 
 
 def _split_images(layers: Sequence[LayerSpec], shape: Shape, axis: DomainAxis) -> tuple[list[LayerSpec], DomainPart]:

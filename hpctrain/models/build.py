@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from hpctrain.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.layers.builder import NnBuilder, TorchBuilder
 from hpctrain.layers.spec import LayerSpec, Shape
-from hpctrain.layers.split import split_model
+from hpctrain.layers.split import SplitModel
 from hpctrain.models.built_in.autoencoder import autoencoder
 from hpctrain.models.built_in.cnn import cnn
 from hpctrain.models.built_in.gan import gan
@@ -21,11 +21,10 @@ from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
 from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
 from hpctrain.models.model_size import ModelSize, SizeCheck, size_of_layers
-from hpctrain.nn.blocks import Blocks
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.without_communication import Axes
+from hpctrain.parallel.divisible import Blocks
 
 if TYPE_CHECKING:
     import torch
@@ -59,9 +58,9 @@ def check_shape(
 
     Creates no layers.
     """
-    tensor_axis = TensorAxis(size=tensor, positions=input_shape[0] if sequence_parallel else 0)
-    layers = _KINDS[settings.kind](settings, input_shape, prod(input_shape))
-    split_model(layers, input_shape, (DomainAxis(size=domain), tensor_axis, ExpertAxis(size=experts)))
+    whole = SplitModel(_KINDS[settings.kind](settings, input_shape, prod(input_shape)), input_shape)
+    layers = TensorAxis(size=tensor, positions=input_shape[0] if sequence_parallel else 0)
+    whole.split_samples(DomainAxis(size=domain)).split_layers(layers).split_experts(ExpertAxis(size=experts))
 
 
 def built_in_size(settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> ModelSize:
@@ -70,67 +69,51 @@ def built_in_size(settings: job.Model, input_shape: tuple[int, ...], num_outputs
     return size_of_layers(layers, input_shape, is_torch=settings.engine == "torch")
 
 
-def _built_in_blocks(
-    settings: job.Model, input_shape: Shape, num_outputs: int, seed: int, axes: Axes, builder: NewBuilder
-) -> Blocks:
-    draw = partial(initial_weights, seed=seed)
-    if settings.kind == "transformer":
-        draw = partial(gpt2_initial_weights, seed=seed, num_branches=2 * settings.layers)
-    return LayerBlocks(_KINDS[settings.kind](settings, input_shape, num_outputs), input_shape, axes, builder, draw)
-
-
-def torch_blocks(
+def built_in_model(
     settings: job.Model,
+    xp: ArrayModule | None = None,
     *,
-    input_shape: tuple[int, ...],
+    input_shape: Shape,
     num_outputs: int,
     seed: int,
     dtype: str,
-    axis: TensorAxis | None = None,
-    domain: DomainAxis | None = None,
-    experts: ExpertAxis | None = None,
-    in_stages: bool = False,
-    size_check: SizeCheck | None = None,
+    sequence_parallel: bool = False,
+    splits_inputs: bool = False,
 ) -> Blocks:
-    """A torch model on the CPU: that of `settings.factory`, with keyed dropout, or the built-in `settings.kind`.
-
-    The state of torch's random generators is unchanged.
+    """The model `settings.kind`, without memory yet. It has the same names and initial weights for every library.
 
     Args:
         settings: the section `model` of a job.
+        xp: numpy or cupy, for layers of `hpctrain.nn`; None: torch, on the CPU.
         input_shape: of one sample.
         num_outputs: classes, or numbers to predict.
         seed: of the run.
         dtype: "float32" or "float64".
-        axis: the ranks that divide the layers of a built-in model; without it, this rank has all of each layer.
-        domain: the ranks that divide the images; without it, this rank has complete images.
-        experts: the ranks that divide the experts; without it, this rank has all of them.
-        in_stages: the model will be divided into stages: so also for a user's own model, large weights are allocated
-            only in blocks that are built.
-        size_check: for a user's own model.
+        sequence_parallel, splits_inputs: see `LayerBlocks`.
 
-    Raises ModelError if the shapes do not fit or the factory cannot be used.
+    Raises ModelError if the shapes do not fit.
     """
-    if settings.factory:
-        from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-
-        sizes: dict[str, Any] = {"input_shape": input_shape, "num_outputs": num_outputs, "seed": seed, "dtype": dtype}
-        return ModuleBlocks(own_module(settings, **sizes, deferred=in_stages, size_check=size_check))
-    axes = domain or DomainAxis(), axis or TensorAxis(), experts or ExpertAxis()
-    return _built_in_blocks(settings, input_shape, num_outputs, seed, axes, partial(TorchBuilder, dtype, seed))
+    builder: NewBuilder = partial(TorchBuilder, dtype, seed) if xp is None else partial(NnBuilder, xp, dtype, seed)
+    draw = partial(initial_weights, seed=seed)
+    if settings.kind == "transformer":
+        draw = partial(gpt2_initial_weights, seed=seed, num_branches=2 * settings.layers)
+    layers = _KINDS[settings.kind](settings, input_shape, num_outputs)
+    return LayerBlocks(
+        layers, input_shape, builder, draw, sequence_parallel=sequence_parallel, splits_inputs=splits_inputs
+    )
 
 
 def own_module(
     settings: job.Model,
     *,
-    input_shape: tuple[int, ...],
+    input_shape: Shape,
     num_outputs: int,
     seed: int,
     dtype: str,
-    deferred: bool,
+    deferred: bool = False,
     size_check: SizeCheck | None = None,
 ) -> torch.nn.Module:
-    """The module of `settings.factory`, with keyed dropout. Arguments as for `torch_blocks`.
+    """The module of `settings.factory`, with keyed dropout. See `built_in_model` and `call_factory`.
 
     `deferred`: large weights have no memory until `torch_deferred_init.materialize`.
     """
@@ -151,42 +134,12 @@ def own_module(
     return model.to(torch_dtype)
 
 
-def nn_blocks(
-    settings: job.Model,
-    xp: ArrayModule,
-    *,
-    input_shape: tuple[int, ...],
-    num_outputs: int,
-    seed: int,
-    dtype: str,
-    axis: TensorAxis | None = None,
-    domain: DomainAxis | None = None,
-    experts: ExpertAxis | None = None,
-) -> Blocks:
-    """The same network of `hpctrain.nn` layers, with the same names and initial weights.
-
-    Args:
-        settings: the section `model` of a job.
-        xp: numpy or cupy.
-        input_shape: of one sample.
-        num_outputs: classes, or numbers to predict.
-        seed: of the run.
-        dtype: "float32" or "float64".
-        axis, domain, experts: as for `torch_blocks`.
-
-    Raises ModelError where the shapes do not fit.
-    """
-    axes = domain or DomainAxis(), axis or TensorAxis(), experts or ExpertAxis()
-    return _built_in_blocks(settings, input_shape, num_outputs, seed, axes, partial(NnBuilder, xp, dtype, seed))
-
-
 def build_torch(settings: job.Model, **sizes: Any) -> torch.nn.Module:
-    """The whole model of `torch_blocks`, with the same arguments."""
-    model: torch.nn.Module = torch_blocks(settings, **sizes).build().chunks[0]
-    return model
+    """The whole model in torch, built-in or of `settings.factory`. Arguments as for `built_in_model`."""
+    return own_module(settings, **sizes) if settings.factory else built_in_model(settings, **sizes).build().chunks[0]
 
 
 def build_nn(settings: job.Model, xp: ArrayModule, **sizes: Any) -> Module:
-    """The whole model of `nn_blocks`, with the same arguments. Its `backward` returns None."""
-    model: Module = nn_blocks(settings, xp, **sizes).build().chunks[0]
+    """The whole `built_in_model` of `hpctrain.nn`. Its `backward` returns None."""
+    model: Module = built_in_model(settings, xp, **sizes).build().chunks[0]
     return model

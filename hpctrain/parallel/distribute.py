@@ -5,31 +5,20 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from numbers import Real
 from typing import Any, TypeVar
 
-from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
+from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
-from hpctrain.errors import InputError, ModelError, SettingsError
-from hpctrain.job.load import check_settings, load_parallel
-from hpctrain.job.settings import Parallel
+from hpctrain.errors import SettingsError
+from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.launch.world import init
-from hpctrain.layout.mesh import Mesh
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.memory import is_torch
-from hpctrain.parallel.model_parallel import (
-    broadcast_all,
-    check_domain,
-    check_tensor,
-    for_stages,
-    share_images,
-    share_layers,
-)
-from hpctrain.parallel.plan import Plan, schedule_of
-from hpctrain.parallel.precision import Precision
+from hpctrain.parallel.memory import is_torch, why_not_sharded
+from hpctrain.parallel.nn_user_model import NnLoopModel
+from hpctrain.parallel.parallelize import parallelize
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
     distribution_of,
@@ -43,15 +32,6 @@ from hpctrain.parallel.trainable import one_or_more
 
 M = TypeVar("M")
 O = TypeVar("O")  # noqa: E741
-
-_OF_PLAN = {"algorithm", "accumulate_batches", "bucket_bytes", "seed", "precision", "verify_every", "verify_action"}
-_IN_JOB = {  # allowed values, as in a job
-    "accumulate_batches": "training.accumulate",
-    "clip_norm": "training.clip_norm",
-    "precision": "training.precision",
-    "verify_every": "comm.verify_every",
-    "verify_action": "comm.verify_action",
-}
 
 
 def distribute(
@@ -93,8 +73,8 @@ def distribute(
             training that several ranks compute the same as one process. With `pipeline=2` or more they show where to
             cut a module that does not define it.
         parallel_settings: settings of the section `parallel` of a job, e.g. `gradient_sync`, and `algorithm`,
-            `accumulate_batches`, `bucket_bytes`, `seed`, `precision`, `verify_every` and `verify_action` of
-            `Plan.build`.
+            `accumulate_batches`, `bucket_bytes`, `seed`, `precision`, `verify_every` and `verify_action` of other
+            sections; see `job/loop_settings.py`.
 
     With the strategies gossip, local_sgd, diloco and hogwild, and with servers that are not synchronous, each rank has
     its own weights; inside the context `hpctrain.consensus(model)` it has the common ones. With hogwild and servers,
@@ -115,101 +95,74 @@ def distribute(
     optimizer are unchanged.
     """
     _close_if_trained(model)
-    says_itself = placements is None and parallel_settings.get("tensor", 1) != 1
-    placed = own_placements(model) if says_itself else as_placements(placements or {})
-    given = {
-        "placements": repr({name: str(its) for name, its in placed.items()}),
-        "read_gradients": read_gradients,
-        "clip_norm": clip_norm,
-        "strategy": strategy,
-        **parallel_settings,
-    }
+    has_own = placements is None and parallel_settings.get("tensor", 1) != 1
+    placed = own_placements(model) if has_own else as_placements(placements or {})
     group = strategy.world if isinstance(strategy, Plan) else group or init()
+    arguments = {"strategy": strategy, "clip_norm": clip_norm, **parallel_settings}
 
     def description() -> Description:
         check_new(model)
-        return {**describe_settings(given), **describe(model, one_or_more(optimizer))}
+        shown = repr({name: str(placement) for name, placement in placed.items()})
+        settings = describe_settings({"placements": shown, "read_gradients": read_gradients, **arguments})
+        return {**settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
-    _check_arguments(given)
-    layers = images = None
     if isinstance(strategy, Plan):
+        check_arguments(arguments)
         _materialize(model)
-        plan = strategy
-    else:
-        of_plan = {name: parallel_settings.pop(name) for name in _OF_PLAN & parallel_settings.keys()}
-        if (experts := parallel_settings.get("experts", 1)) != 1:
-            raise SettingsError(
-                f"parallel.experts={experts}: experts can only be distributed for built-in models, with `python -m "
-                "hpctrain.train`: omit experts=..."
-            )
-        others = {  # of the built-in models, a unet can be combined with most settings
-            "model": {"kind": "unet", "engine": "torch" if is_torch(model) else "numpy"},
-            "training": {"precision": of_plan.get("precision", "full")},
-        }
-        asked = {"strategy": Parallel().strategy if strategy == "auto" else strategy, **parallel_settings}
-        settings = load_parallel(asked, others)
-        mesh = Plan.fit(settings, group.size, group.topology.nodes)
-        _refuse_settings_of_jobs(settings, of_plan.get("precision", "full"), model)
-        if mesh.axes["domain"] > 1 or not (placed or mesh.axes["pipeline"] > 1):
-            _materialize(model)
-        elif is_torch(model) and group.rank == 0:
-            from hpctrain.tracing.torch_deferred_init import why_whole
-
-            module: Any = model
-            for note in why_whole(module):
-                warnings.warn(note, stacklevel=2)
-        with _axes_of(mesh, group) as axes:
-            if mesh.axes["domain"] > 1:
-                check_domain(model, mesh, example_inputs)
-                images = share_images(model, example_inputs, axes["domain"], group)
-            if placed or mesh.axes["tensor"] > 1:
-                check_tensor(model, optimizer, mesh, placed, example_inputs, of_plan.get("precision", "full"))
-                if says_itself and mesh.axes["pipeline"] > 1:
-                    placed = for_stages(model, placed)
-                layers, read_gradients = share_layers(model, placed, example_inputs, axes["tensor"], group), False
-            if mesh.axes["pipeline"] > 1:
-                if (batches := of_plan.get("accumulate_batches", 1)) > 1:
-                    raise SettingsError(
-                        f"accumulate_batches={batches}: with pipeline stages, forward_backward() gets all samples of a "
-                        "step at once, and divides them: use micro_batches=... instead"
-                    )
-                seed = of_plan.get("seed", 0)
-                stage = _stage(model, optimizer, settings, mesh, group, seed, layers, example_inputs)
-                model, read_gradients = stage, False
-            elif layers:
-                layers.place(one_or_more(optimizer))
-            if layers:
-                of_plan["parts"] = layers.parts
-            plan = Plan.build(group, model, optimizer, settings, axes=axes, **of_plan)
-        if plan.world.rank == 0:
-            for note in plan.notes:
-                warnings.warn(note, stacklevel=2)
-    try:
         distribution = Distribution(
-            plan, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
+            strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
-    except InputError:  # raised by all ranks
-        if plan is not strategy:
-            plan.close_unused()
-        raise
-    distribution.layers = layers or images
-    if images:
-        images.take_over()
-    register(model, optimizer, distribution)
-    return model, optimizer
+        register(model, optimizer, distribution)
+        return model, optimizer
+
+    parallel, training, comm, seed = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
+    mesh = Plan.fit(parallel, group.size, group.topology.nodes)
+    if placed or mesh.axes["tensor"] > 1:
+        _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
+    divisible: LoopModule | NnLoopModel
+    if is_torch(model):
+        from hpctrain.parallel.torch_user_module import LoopModule
+
+        module: Any = model
+        given = None if has_own else placed
+        divisible = LoopModule(module, example_inputs, given, one_or_more(optimizer), parallel, seed)
+    else:
+        divisible = NnLoopModel(model, placed, one_or_more(optimizer))
+    stage, distribution = parallelize(
+        divisible,
+        group,
+        parallel,
+        training,
+        comm,
+        seed=seed,
+        choose_cut=divisible.choose_cut,
+        optimizer_of=lambda stage: optimizer,
+        read_gradients=read_gradients and not placed and mesh.axes["pipeline"] == 1,
+        warn=warnings.warn,
+    )
+    distribution.layers = divisible.take_over()
+    for note in distribution.plan.notes if group.rank == 0 else ():
+        warnings.warn(note, stacklevel=2)
+    if stage.model is not model:
+        register_cut(model, stage.model)
+    register(stage.model, optimizer, distribution)
+    return stage.model, optimizer
 
 
-def _check_arguments(given: Mapping[str, Any]) -> None:
-    """Raise SettingsError, with the name of the argument, for a value that a job could not have."""
-    if not isinstance(bucket_bytes := given.get("bucket_bytes", 0), Real):
-        raise SettingsError(f"bucket_bytes is {bucket_bytes!r}, but must be a number of bytes")
-    try:
-        check_settings({_IN_JOB[name]: value for name, value in given.items() if name in _IN_JOB})
-    except SettingsError as error:
-        if "training.accumulate" not in str(error):
-            raise
-        raise SettingsError(f"accumulate_batches: {error}") from None
+def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
+    """Raise SettingsError if the arguments do not suffice to split layers."""
+    if not placements or (is_torch(model) and not len(example_inputs)):
+        raise SettingsError(
+            f"tensor={degree} needs placements of the layers, and example inputs to check them: distribute(..., "
+            'placements={"blocks.*.expansion": hpctrain.column(), "blocks.*.projection": hpctrain.row()}, '
+            "example_inputs=(inputs[:2],))"
+        )
+    if degree > 1 and (obstacle := why_not_sharded(model, optimizer)):
+        raise SettingsError(
+            f"tensor={degree}: each rank updates its parts of matrices, and {obstacle}: use one that does, such as "
+            "AdamW"
+        )
 
 
 def _close_if_trained(model: Any) -> None:
@@ -221,95 +174,12 @@ def _close_if_trained(model: Any) -> None:
             close(model)
 
 
-@contextmanager
-def _axes_of(mesh: Mesh, group: Group) -> Iterator[Mapping[str, Group]]:
-    """The groups of `Plan.axes_of`, which are closed if the model is refused in this context. All ranks."""
-    axes = Plan.axes_of(mesh, group)
-    try:
-        yield axes
-    except InputError:  # raised by all ranks
-        Plan.close_axes(axes, group)
-        raise
-
-
-def _refuse_settings_of_jobs(settings: Parallel, precision: str, model: Any) -> None:
-    """Raise SettingsError for what only works with `python -m hpctrain.train`."""
-    if Precision(precision).scales:
-        raise SettingsError(
-            "precision=fp16_mixed needs a loss scale that changes between steps, which only `python -m "
-            "hpctrain.train` supports: use bf16_mixed"
-        )
-    if settings.balance != "equal":
-        raise SettingsError(
-            f"parallel.balance={settings.balance}: in your own loop you choose the samples of each rank: omit "
-            "balance=..."
-        )
-    if settings.sequence_parallel:
-        raise SettingsError(
-            "parallel.sequence_parallel=true only works with built-in models and `python -m hpctrain.train`: "
-            "omit sequence_parallel=..."
-        )
-    if settings.shard == "parameters" and not is_torch(model):
-        raise SettingsError(
-            'parallel.shard=parameters does not work for layers of hpctrain.nn in your own loop: use shard="gradients"'
-        )
-    if settings.tensor_communication == "central":
-        raise SettingsError(
-            "parallel.tensor_communication=central only works with `python -m hpctrain.train`: omit "
-            "tensor_communication=..."
-        )
-
-
 def _materialize(model: Any) -> None:
     """Allocate all weights that `deferred_init` has left without memory."""
     if is_torch(model):
         from hpctrain.tracing.torch_deferred_init import materialize
 
         materialize(model.parameters())
-
-
-def _stage(
-    model: Any,
-    optimizer: Any,
-    settings: Parallel,
-    mesh: Mesh,
-    group: Group,
-    seed: int,
-    layers: Any,
-    example_inputs: Any,
-) -> Any:
-    """The part of a model that this rank has if it is cut into stages; its optimizers update only this part. All ranks.
-
-    `layers`: the layers of the whole model that ranks divide, if any.
-    """
-    if not is_torch(model):
-        raise ModelError(
-            "in your own loop, only torch modules can be cut into stages: use parallel.pipeline=1, or a job file"
-        )
-    from hpctrain.parallel.pipeline.torch_stage import TorchStage, keep_own
-    from hpctrain.tracing.torch_deferred_init import standing_in, without_memory
-
-    if layers:
-        layers.check_stages()
-    ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    stages, number = mesh.axes["pipeline"], mesh.coordinates(group.rank)["pipeline"]
-    deferred = without_memory(model)
-    with standing_in(model):
-        stage = ranks.each(
-            lambda: TorchStage(model, schedule_of(settings, stages, stages), settings.cut, number, seed, example_inputs)
-        )
-        broadcast_all(model, group, but=deferred)
-        keep_own(one_or_more(optimizer), stage)
-        if layers:
-            layers.keep(stage)
-            layers.place(one_or_more(optimizer))
-        else:
-            _materialize(stage)
-        ranks.each(stage.prepare_backward)
-        stage.free_others()
-    register_cut(model, stage)
-    keep_freed_memory()  # each micro-batch allocates the same sizes
-    return stage
 
 
 def consensus(model: Any) -> AbstractContextManager[object]:

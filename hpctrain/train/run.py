@@ -91,7 +91,7 @@ def run_job(session: Session) -> str:
         _describe(session, asked, run_dir, trainer.data.preparation)
         session.callbacks = trainer.callbacks = _callbacks(session, run_dir)
         startup.end("run_dir")
-        notes = (*session.staged.notes, *trainer.plan.notes, *trainer.data.report, *notes)
+        notes = (*session.staged.notes, *trainer.notes, *trainer.data.report, *notes)
         info = run_info(asked.run.name, asked.model, trainer, session.world, run_dir, notes)
         if group.rank == 0:
             write_json(run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})

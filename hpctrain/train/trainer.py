@@ -59,6 +59,7 @@ class Trainer:
         stop_signal: name of the signal that asked this rank to stop; None if there was none.
         has_perplexity: whether the exponential of the loss is reported.
         expected: the forecast for a step; None if the model was not timed.
+        notes: for the user, on how the ranks share the work.
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
         retries: of remote data, whose loaders defer their errors; None: all data are local.
         callbacks: of rank 0; none on others.
@@ -82,6 +83,7 @@ class Trainer:
     timer: StepTimer
     has_perplexity: bool = False
     expected: MeshStep | None = None
+    notes: Sequence[str] = ()
     balance: Balance | None = None
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()

@@ -88,7 +88,7 @@ ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
-    *("train.build_trainer", "train.engines.build_engine"),  # give each component its sections
+    *("train.build_trainer", "train.build_model"),  # give each component its sections
     *("train.preflight", "train.forecast.memory_check"),  # check one, and name its settings in messages
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
@@ -227,9 +227,9 @@ def class_names_are_unique(codebase: Codebase) -> Iterator[str]:
 
 
 def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
-    """In `parallel/` only the rules of layers compare a size with 1: an axis of size 1 is a group of one."""
+    """In `parallel/` an axis of size 1 is a group of one; only a user's module is left unchanged by it."""
     for module in codebase.modules:
-        if module.subpackage != "parallel" or module.stem.endswith("_rules"):
+        if module.subpackage != "parallel" or module.stem in ("distribute", "torch_user_module"):
             continue
         for node in ast.walk(module.tree):
             if isinstance(node, ast.Compare):

@@ -24,6 +24,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import DomainPart, slabs
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
@@ -135,26 +136,23 @@ class SplitSamples:
             outputs = call_with(self.model, own)
         return self._own_samples(outputs, len(next(tensors_in(inputs))))
 
-    def keep(self, stage: torch.nn.Module, chunks: Mapping[int, Any], first_blocks: Sequence[str]) -> None:
-        """Restrict this to the stage of the module on this rank, which has these `chunks`.
+    def keep(self, stage: Stage, chunks: Mapping[int, range], names: Sequence[str]) -> None:
+        """Restrict this to the stage on this rank, whose `chunks` are ranges of the blocks with these `names`.
 
-        `first_blocks`: the name of the first block of each chunk of the whole module. Raises ModelError, on all stages,
-        if a chunk cannot know the dim of its rows.
+        Raises ModelError if a chunk cannot know the dim of its rows.
         """
-        dims: list[int | None] = [None]
-        for name in first_blocks[1:]:
-            dim, *others = self.layout.layer_dims[name]
+        computing = {}
+        for number, blocks in chunks.items():
+            name, is_first, is_last = names[blocks.start], blocks.start == 0, blocks.stop == len(names)
+            dim, *others = [None] if is_first else self.layout.layer_dims[name]
             if others:
                 raise ModelError(
                     f'domain={self.axis.size}: a stage begins with "{name}", which the model calls for activations of '
                     "different kinds: use a separate layer for each call, or another parallel.cut"
                 )
-            dims.append(dim)
-        self.model, last = stage, len(first_blocks) - 1
-        self.chunks = {
-            number: partial(self._compute_chunk, chunk, dims[number], is_first=number == 0, is_last=number == last)
-            for number, chunk in chunks.items()
-        }
+            chunk = stage.chunks[number]
+            computing[number] = partial(self._compute_chunk, chunk, dim, is_first=is_first, is_last=is_last)
+        self.model, self.chunks = stage.model, computing
 
     def _compute_chunk(self, chunk: Any, dim: int | None, x: Any, *, is_first: bool, is_last: bool) -> Any:
         """From whole samples, or from the result of the previous chunk, which has its rows in `dim`."""

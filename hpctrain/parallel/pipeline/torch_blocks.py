@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from copy import deepcopy
 from functools import cached_property, partial
 from itertools import chain
 from typing import Any
@@ -16,11 +15,8 @@ from torch.nn.modules.conv import _ConvNd
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
-from hpctrain.layout.parts import Parts
-from hpctrain.layout.slabs import WHOLE
-from hpctrain.nn.blocks import Stage
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.nn.without_communication import Note
+from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
@@ -31,12 +27,16 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     refuse_unkeyed,
     tolerating_errors,
 )
-from hpctrain.tracing.torch_deferred_init import materialize, why_whole
 from hpctrain.tracing.torch_snapshot import unchanged
 
 
+def lists_blocks(module: torch.nn.Module) -> bool:
+    """Whether a module says where it can be cut."""
+    return hasattr(module, "pipeline_blocks") or type(module).forward is torch.nn.Sequential.forward
+
+
 class ModuleBlocks:
-    """Implements `Blocks` for an existing module; the parts that this rank does not need are freed with this object.
+    """The blocks of an existing module.
 
     The blocks of a torch.nn.Sequential are its children. Any other module has a method `pipeline_blocks()`, which
     returns a list of its submodules that together, called in order, compute the same as its `forward`.
@@ -44,15 +44,17 @@ class ModuleBlocks:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
-        self.parts: Mapping[str, Parts] = {}  # parameters are whole
-        self.domain = WHOLE  # samples are whole
-        self.notes = why_whole(module)
         self._around: Sequence[torch.nn.Module] = ()  # modules that compute in every chunk
 
     @property
     def names(self) -> Sequence[str]:
         """Their paths in the module."""
         return [name for name, _ in self._blocks]
+
+    @property
+    def modules(self) -> Sequence[torch.nn.Module]:
+        """The blocks themselves."""
+        return [block for _, block in self._blocks]
 
     @property
     def num_weights(self) -> Sequence[int]:
@@ -121,15 +123,14 @@ class ModuleBlocks:
 
     @returning_freed_memory()
     @torch.no_grad()
-    def check(self, inputs: np.ndarray | torch.Tensor, *, same_bits: bool) -> None:
+    def check(self, inputs: torch.Tensor, *, same_bits: bool) -> None:
         """Checks both modes. A module that does not run on the device of `inputs` is not checked."""
         if same_bits:
             self._check_uses()
-        samples = torch.from_numpy(inputs.copy()) if isinstance(inputs, np.ndarray) else inputs
-        with unchanged(self._module), forked_random(samples):
+        with unchanged(self._module), forked_random(inputs):
             for training in (True, False):
                 self._module.train(training)
-                self._check_mode(samples)
+                self._check_mode(inputs)
 
     def _check_mode(self, inputs: torch.Tensor) -> None:
         """Check that the blocks, called in order, compute the outputs of the module, and each from one tensor."""
@@ -214,19 +215,11 @@ class ModuleBlocks:
                     break
         return given
 
-    def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
-        """Uses the submodules of the whole module. Weights left without memory by `deferred_init` are allocated.
+    def cut(self, chunks: Mapping[int, range]) -> Stage:
+        """These chunks, of the submodules of the whole module. Weights without memory remain so.
 
         Raises ModelError for a model that is not a list of blocks, and for layers that would compute different results.
         """
-        stage = self.cut(chunks)
-        materialize(stage.model.parameters())
-        return stage
-
-    def cut(self, chunks: Mapping[int, range] | None) -> Stage:
-        """Like `build`, but weights without memory remain so."""
-        if chunks is None:
-            return Stage(self._module, {0: self._module})
         parts = {number: [self._blocks[index] for index in blocks] for number, blocks in chunks.items()}
         made = {number: self._chunk(blocks) for number, blocks in chunks.items()}
         names = {module: name for name, module in self._module.named_modules()}
@@ -255,9 +248,8 @@ class ModuleBlocks:
         saved = self._module.state_dict(keep_vars=True)
         return [(name, its) for name, its in self._module.named_buffers() if its not in listed and name in saved]
 
-    def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
-        """A copy of only these blocks."""
-        return deepcopy(self.cut(chunks))
+    def free_others(self, parameters: Iterable[torch.nn.Parameter]) -> None:
+        """Does nothing: a stage does not refer to the whole module, so the other blocks are freed with it."""
 
 
 def _with_names(parts: Iterable[tuple[str, torch.nn.Module | torch.Tensor]]) -> torch.nn.Module:

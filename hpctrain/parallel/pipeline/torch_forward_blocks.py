@@ -40,7 +40,7 @@ from hpctrain.tracing.torch_snapshot import unchanged
 
 
 class ForwardBlocks(ModuleBlocks):
-    """Implements `Blocks` for an existing module without a list of blocks."""
+    """The blocks of an existing module that does not list them."""
 
     @returning_freed_memory()
     def __init__(self, module: torch.nn.Module, example_inputs: Any) -> None:
@@ -97,7 +97,7 @@ class ForwardBlocks(ModuleBlocks):
     def _chunk(self, numbers: range) -> torch.nn.Module:
         return ForwardChunk(self._layers, numbers)
 
-    def try_out(self, chunks: Mapping[int, torch.nn.Module], numbers: Sequence[range]) -> None:
+    def try_out(self, chunks: Mapping[int, torch.nn.Module], numbers: Mapping[int, range]) -> None:
         """Raise ModelError for layers that change a buffer in each pass, by two passes of each of these chunks."""
         if not self._changes_buffers:
             return
@@ -108,7 +108,7 @@ class ForwardBlocks(ModuleBlocks):
                 for _ in range(2):
                     chunk(self._given[numbers[number].start])
 
-    def keep(self, parameters: Iterable[torch.nn.Parameter]) -> None:
+    def free_others(self, parameters: Iterable[torch.nn.Parameter]) -> None:
         """Free the other layers. From now on only chunks may call the module."""
         freed = _take_numbers(self._module, {*parameters})
         self._layers.absent.extend(module.get_parameter(name) for module, name in freed)

@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
+from itertools import chain
+from typing import Any
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
@@ -147,6 +150,18 @@ def own_placements(model: object) -> dict[str, LayerPlacement]:
     """The placements that a model defines, by a method `tensor_placements()` or the `tp_plan` of transformers."""
     listing = getattr(model, "tensor_placements", None)
     return as_placements(listing() if listing else getattr(model, "tp_plan", None) or {})
+
+
+def without_tied(model: Any, placements: Mapping[str, LayerPlacement]) -> dict[str, LayerPlacement]:
+    """These without layers that share weights with others, perhaps in another stage: each rank there has them whole.
+
+    For placements that a torch module defines itself, which may be used without stages too.
+    """
+    layers = dict(model.named_modules())
+    weights = {name: [*map(id, layer.parameters(recurse=False))] for name, layer in layers.items()}
+    uses = Counter(chain.from_iterable(weights.values()))
+    placed = by_layer(placements, layers)
+    return {name: placed[name] for name in placed if all(uses[weight] == 1 for weight in weights[name])}
 
 
 def by_layer(placements: Mapping[str, LayerPlacement], layers: Iterable[str]) -> dict[str, LayerPlacement]:

@@ -221,12 +221,26 @@ class PlacedLayers:
         materialize(self.model.parameters())
         self._arrange()
 
+    def for_copy(self, model: torch.nn.Module, axis: TensorAxis) -> PlacedLayers:
+        """The same placements for a copy of the module, without a check of its samples. Before `place`."""
+        copy = PlacedLayers(model, self.placements, axis)
+        copy.expect(self._found)
+        return copy
+
     def placed_copy(self) -> PlacedLayers:
         """This rank's part of a copy of the module, for trial passes. Before `place`."""
-        copy = PlacedLayers(copy_structure(self.model), self.placements, self.axis)
-        copy.expect(self._found)
+        copy = self.for_copy(copy_structure(self.model), self.axis)
         copy.place()
         return copy
+
+    @property
+    def classes(self) -> SplitClasses | None:
+        """Those whose logits this rank returns, if the last layer keeps them split for the loss. Before `keep`."""
+        last = [name for name, placed in self.placements.items() if isinstance(placed, Column) and placed.for_loss]
+        if not last:
+            return None
+        _, own = self.parts_of_layer(last[-1])
+        return SplitClasses(self.axis, own.ranges[0], own.length)
 
     def check_stages(self) -> None:
         """Raise ModelError if stages of the module cannot be divided."""

@@ -5,113 +5,116 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from importlib import import_module
-from math import prod
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
 from hpctrain.collectives.group import Group
-from hpctrain.data.open import OpenedData
+from hpctrain.data.dataset import Dataset
 from hpctrain.errors import EnvironmentProblem, ModelError, SettingsError
-from hpctrain.job.settings import Job
+from hpctrain.job.describe import nearest
+from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.models.build import built_in_size, nn_blocks, own_module, torch_blocks
-from hpctrain.models.model_size import SizeCheck
-from hpctrain.nn.blocks import Blocks, Stage
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_factors
-from hpctrain.parallel.model_parallel import share_module
+from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.parallelize import checkpoint_activations
 from hpctrain.parallel.precision import Precision
 from hpctrain.train.engines.build_loss import build_loss, choose_loss
 from hpctrain.train.engines.device import use_cupy_gpu, use_torch_device
 from hpctrain.train.engines.engine import Engine
 
+_SHOWN_NAMES = 8  # maximum number of names shown if a pattern matches none
+
 Build = Callable[[], Stage]  # builds this rank's part of the model, after its device is chosen
 
 
-def as_learned(job: Job, data: OpenedData) -> OpenedData:
-    """The data in the form that the model of a job trains on: an autoencoder uses only the inputs, a gan both as one.
+@dataclass(frozen=True)
+class EngineBuilder:
+    """Creates optimizer and engine for a rank's part of the model. Raises subclasses of InputError.
 
-    Raises DataError if that is not possible.
+    Attributes:
+        library: the setting `model.engine`, which `import_library` has imported.
+        device: the setting `run.device`.
+        optimizer, training: the sections of the settings.
+        loss: the name of the loss that the job asks for, or "auto".
+        seed: of the run.
+        is_own: the model is that of a user, so its outputs are checked.
+        samples: the training data.
+        world: the ranks, of which those of a node use different GPUs.
     """
-    if job.reconstructs:
-        return replace(data, train=data.train.to_reconstruct(), test=data.test and data.test.to_reconstruct())
-    if job.draws:
-        return replace(data, train=data.train.with_classes(), test=data.test and data.test.with_classes())
-    return data
 
+    library: str
+    device: str
+    optimizer: Optimizer
+    training: Training
+    loss: str
+    seed: int
+    is_own: bool
+    samples: Dataset
+    world: Group
 
-def open_blocks(
-    job: Job,
-    data: OpenedData,
-    tensor: TensorAxis | None = None,
-    domain: DomainAxis | None = None,
-    experts: ExpertAxis | None = None,
-    ranks: RankGroup | None = None,
-    size_check: SizeCheck | None = None,
-) -> Blocks:
-    """The model of a job, cut into blocks. The blocks of a built-in model have no memory yet.
+    def use_device(self) -> None:
+        """Make the GPU of this rank the current one, before anything is allocated."""
+        if self.library == "torch":
+            use_torch_device(self.device, self.world)
+        elif self.library == "cupy":
+            use_cupy_gpu(self.world)
 
-    `tensor`: the ranks that divide its layers, `domain`: its images, `experts`: its experts; without one, this rank has
-    all of them. `ranks`: all ranks of the job, which must all call; without them, this process is alone.
-    `size_check`: gets the size of the whole model before it takes much memory.
+    def optimizer_of(self, stage: Stage) -> Any:
+        """Also moves a torch model to the device."""
+        optimizer: Any
+        if self.library == "torch":
+            from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
 
-    Raises ModelError if model and data do not fit together, or ranks cannot divide the layers.
-    """
-    check_sequences(job, data.train.sample_shape)
-    if size_check and not job.model.factory:
-        size_check.check(built_in_size(job.model, data.train.sample_shape, data.train.num_outputs))
-    if tensor and job.parallel.sequence_parallel:
-        tensor = replace(tensor, positions=data.train.sample_shape[0])
-    if tensor and job.data.partition == "feature":
-        tensor = replace(tensor, features=prod(data.train.sample_shape))
-    sizes: dict[str, Any] = {
-        "input_shape": data.train.sample_shape,
-        "num_outputs": data.train.num_outputs,
-        "seed": job.run.seed,
-        "dtype": job.training.dtype,
-        "axis": tensor,
-        "domain": domain,
-        "experts": experts,
-    }
-    if job.model.engine == "torch":
-        if job.model.factory and tensor and tensor.size > 1:
-            return _share_out(job, data, tensor, ranks or RankGroup(0, 1, lambda value: [value]), size_check)
-        return torch_blocks(job.model, **sizes, in_stages=job.parallel.pipeline != 1, size_check=size_check)
-    return nn_blocks(job.model, import_module(job.model.engine), **sizes)
+            _check_rates(self.optimizer, self.training.dtype)
+            stage.model.to(use_torch_device(self.device, self.world))
+            leave_compiler_unloaded()
+            optimizer = build_torch_optimizer(self.optimizer, _trained(stage.model))
+        else:
+            optimizer = build_optimizer(self.optimizer, stage.model.named_parameters())
+        set_lr_factors(optimizer, self.optimizer.lr_factors, [*stage.model.named_parameters()])
+        return optimizer
 
+    def engine_of(self, stage: Stage, optimizer: Any) -> Engine:
+        """With the loss that fits the data."""
+        name = choose_loss(self.loss, self.training, self.samples)
+        return (self._torch if self.library == "torch" else self._nn)(stage, optimizer, name)
 
-def _share_out(job: Job, data: OpenedData, axis: TensorAxis, ranks: RankGroup, size_check: SizeCheck | None) -> Blocks:
-    """A model of the user's own, with its layers divided as it specifies. All of `ranks`."""
-    sizes: dict[str, Any] = {"input_shape": data.train.sample_shape, "num_outputs": data.train.num_outputs}
-    module = own_module(
-        job.model, **sizes, seed=job.run.seed, dtype=job.training.dtype, deferred=True, size_check=size_check
-    )
-    held = data.train.held
-    inputs, _ = data.train.read(np.resize(np.arange(len(data.train))[:2] if held is None else held[:2], 2))
-    return share_module(module, axis, inputs, ranks, in_stages=job.parallel.pipeline != 1)
+    def engine_alone(self, build: Build) -> Engine:
+        """For blocks that this rank times without the others."""
+        self.use_device()
+        stage = build()
+        if self.training.checkpoint_activations:
+            checkpoint_activations(stage)
+        return self.engine_of(stage, self.optimizer_of(stage))
 
+    def _torch(self, stage: Stage, optimizer: Any, loss_name: str) -> Engine:
+        import torch
 
-def check_sequences(job: Job, sample_shape: tuple[int, ...]) -> None:
-    """Raise ModelError if a recurrent model would treat the numeric columns of a table as tokens."""
-    is_recurrent = job.model.kind in ("lstm", "rnn") and not job.model.factory
-    if is_recurrent and len(sample_shape) == 1 and not job.reads_text:
-        raise ModelError(
-            f"the {job.model.kind} reads sequences, but a sample of this data is a row of {sample_shape[0]} "
-            f"numbers: set data.shape to [positions, features], e.g. [{sample_shape[0]}, 1]"
+        from hpctrain.models.torch_outputs import checking_outputs
+        from hpctrain.nn.torch_loss import LOSSES
+        from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+        from hpctrain.train.engines.torch_engine import TorchEngine
+
+        loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes)
+        if self.is_own and not stage.classes:
+            loss = checking_outputs(loss, self.samples.num_classes)
+        inputs = getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
+        return TorchEngine(
+            stage.model, optimizer, loss=loss, seed=self.seed, inputs=inputs, chunks=stage.chunks, domain=stage.domain
         )
 
+    def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> Engine:
+        from hpctrain.nn.loss import LOSSES, split_cross_entropy
+        from hpctrain.train.engines.nn_engine import NnEngine
 
-def build_engine(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
-    """The engine for `model.engine`, whose library was imported by `import_library`.
-
-    Raises subclasses of InputError if job, data and machine do not fit together.
-    """
-    return _BUILDERS[job.model.engine](job, data, group, build)
+        loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes)
+        xp = import_module(self.library)
+        return NnEngine(stage.model, optimizer, xp, loss=loss, chunks=stage.chunks, domain=stage.domain)
 
 
 def import_library(engine: str) -> None:
@@ -130,39 +133,23 @@ def import_library(engine: str) -> None:
             gc.enable()
 
 
-def _torch(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
-    import torch
-
-    from hpctrain.models.torch_outputs import checking_outputs
-    from hpctrain.nn.torch_loss import LOSSES
-    from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
-    from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
-    from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
-    from hpctrain.train.engines.torch_engine import TorchEngine
-
-    _check_rates(job)
-    stage = build()
-    device = use_torch_device(job.run.device, group)
-    model = stage.model.to(device)
-    if job.training.checkpoint_activations:
-        for chunk in stage.chunks.values():
-            recompute_activations(chunk)
-    leave_compiler_unloaded()
-    optimizer = build_torch_optimizer(job.optimizer, _trained(model))
-    set_lr_factors(optimizer, job.optimizer.lr_factors, [*model.named_parameters()])
-    inputs = getattr(torch, Precision(job.training.precision).sixteen_bits or "float32")
-    name = _loss_name(job, data)
-    loss = build_loss(name, job.training, LOSSES, split_cross_entropy, stage.classes)
-    if job.model.factory and not stage.classes:
-        loss = checking_outputs(loss, data.train.num_classes)
-    return TorchEngine(
-        model, optimizer, loss=loss, seed=job.run.seed, inputs=inputs, chunks=stage.chunks, domain=stage.domain
-    )
+def check_lr_factors(factors: Mapping[str, float], model: Any, ranks: RankGroup) -> None:
+    """Raise SettingsError for a pattern that matches no weight of `model` on any of these ranks. All of them."""
+    of_ranks = ranks.gather([name for name, _ in model.named_parameters()]) if factors else []
+    names = [*dict.fromkeys(chain.from_iterable(of_ranks))]
+    for pattern in factors:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            meant = nearest(pattern, names)
+            raise SettingsError(
+                f'optimizer.lr_factors: "{pattern}" fits no weight'
+                + (f' (did you mean "{meant}"?)' if meant else "")
+                + f"; there are {', '.join(names[:_SHOWN_NAMES])}{', ...' if len(names) > _SHOWN_NAMES else ''}"
+            )
 
 
-def _check_rates(job: Job) -> None:
+def _check_rates(settings: Optimizer, dtype: str) -> None:
     """Raise SettingsError for factors of the update that the dtype cannot hold, at which torch's optimizers fail."""
-    settings, most = job.optimizer, float(np.finfo(job.training.dtype).max) / 100  # Adam's first step is larger
+    most = float(np.finfo(dtype).max) / 100  # Adam's first step is larger
     largest = {
         "optimizer.lr": settings.lr,
         "optimizer.lr x optimizer.lr_factors": settings.lr * max(settings.lr_factors.values(), default=1.0),
@@ -170,9 +157,7 @@ def _check_rates(job: Job) -> None:
     }
     for name, number in largest.items():
         if number > most:
-            raise SettingsError(
-                f"{name} is {number:g}, but must be at most {most:.2g} for {job.training.dtype} in torch"
-            )
+            raise SettingsError(f"{name} is {number:g}, but must be at most {most:.2g} for {dtype} in torch")
 
 
 def _trained(model: Any) -> list[Any]:
@@ -189,33 +174,6 @@ def _trained(model: Any) -> list[Any]:
     return trained
 
 
-def _numpy(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
-    import numpy
-
-    return _nn(job, data, numpy, build())
-
-
-def _cupy(job: Job, data: OpenedData, group: Group, build: Build) -> Engine:
-    import cupy
-
-    use_cupy_gpu(group)
-    return _nn(job, data, cupy, build())
-
-
-def _nn(job: Job, data: OpenedData, xp: object, stage: Stage) -> Engine:
-    from hpctrain.nn.loss import LOSSES, split_cross_entropy
-    from hpctrain.train.engines.nn_engine import NnEngine
-
-    optimizer = build_optimizer(job.optimizer, stage.model.named_parameters())
-    set_lr_factors(optimizer, job.optimizer.lr_factors, stage.model.named_parameters())
-    loss = build_loss(_loss_name(job, data), job.training, LOSSES, split_cross_entropy, stage.classes)
-    return NnEngine(stage.model, optimizer, xp, loss=loss, chunks=stage.chunks, domain=stage.domain)
-
-
-def _loss_name(job: Job, data: OpenedData) -> str:
-    return choose_loss("adversarial" if job.draws else job.loss, job.training, data.train)
-
-
 def _missing(package: str, error: ImportError) -> str:
     extras = {"torch": "hpctrain[torch]", "cupy": "hpctrain[cupy-cuda12x]"}
     others = {"torch": "model.engine=numpy needs none", "cupy": "model.engine=numpy computes the same on the CPU"}
@@ -223,10 +181,3 @@ def _missing(package: str, error: ImportError) -> str:
         f'model.engine is "{package}", and {package} cannot be imported ({error}): '
         f'pip install "{extras[package]}"; {others[package]}'
     )
-
-
-_BUILDERS: Mapping[str, Callable[[Job, OpenedData, Group, Build], Engine]] = {
-    "torch": _torch,
-    "numpy": _numpy,
-    "cupy": _cupy,
-}

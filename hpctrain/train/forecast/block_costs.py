@@ -21,11 +21,11 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.open import OpenedData
 from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.layer_exchanges import LayerExchange
-from hpctrain.layout.slabs import WHOLE
-from hpctrain.nn.blocks import Blocks
 from hpctrain.optim.build import build_optimizer
+from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.precision import Precision
 from hpctrain.schedules.cut import BlockCost
+from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_engine import Build
 from hpctrain.train.engines.engine import Engine
 
@@ -127,20 +127,6 @@ def _build(setup: TimingSetup, build: Build) -> Engine:
     if sixteen_bits := Precision(setup.training.precision).sixteen_bits:
         engine.model.to(getattr(import_module("torch"), sixteen_bits))
     return engine
-
-
-def first_samples(data: OpenedData, num_samples: int, blocks: Blocks | None = None) -> Batch:
-    """A batch of the first samples that this rank can read, repeated if there are too few; zeros if there are none.
-
-    It has only the features or rows that the first of `blocks` takes.
-    """
-    if blocks and blocks.domain != WHOLE:
-        data = data.part(blocks.domain)
-    held = data.train.held
-    ids = np.resize(np.arange(min(len(data.train), num_samples)) if held is None else held, num_samples)
-    if held is not None and not len(held):
-        return Batch(*data.train.read(held), held, num_samples, 0, 0).placeholder(num_samples)
-    return Batch(*data.train.read(ids), ids, num_samples, 0, 0)
 
 
 def _parts(num_weights: Sequence[int]) -> Iterator[range]:

@@ -17,20 +17,19 @@ from hpctrain.formatting import columns, duration, interval, percent, size
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.model_size import SizeCheck
-from hpctrain.nn.blocks import Blocks
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
-from hpctrain.train.engines.build_engine import open_blocks
-from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, measure_model
-from hpctrain.train.forecast.free_memory import free_bytes, num_gpus_of
+from hpctrain.train.build_model import open_blocks
+from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import largest_micro_batch, step_schedule
 from hpctrain.train.forecast.step_forecast import forecast, num_steps, open_alone, timing_setup
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
+from hpctrain.train.free_memory import free_bytes, num_gpus_of
 
 _CLOSE = 0.05  # fraction of a step: with less to gain, no other mesh is considered
 _MOST_LONGER = 1.1  # factor of the shortest step, above which no simpler one is taken, however uncertain it is
@@ -249,8 +248,8 @@ class TimedBlocks:
         num_samples = min(num_samples, len(self._data.train))
         key = (tensor, domain, num_samples, splits_backward)
         if key not in self._found:
-            axes = TensorAxis(size=tensor), DomainAxis(size=domain)
-            blocks = self._whole if tensor == domain == 1 else open_blocks(self._job, self._data, *axes)
+            axes = ModelAxes.of_first_rank(tensor=tensor, domain=domain, pipeline=self._job.parallel.pipeline)
+            blocks = self._whole if tensor == domain == 1 else open_blocks(self._job, self._data, axes)
             self._found[key] = (
                 measure_blocks(self._setup, blocks, num_samples, splits_backward, self._free)
                 if self._can_be_cut
@@ -279,7 +278,7 @@ class TimedBlocks:
     def _can_be_cut(self) -> bool:
         whole = self._whole
         try:
-            whole.check(first_samples(self._data, 2).inputs, same_bits=self._job.training.reproducible)
+            whole.check_blocks(same_bits=self._job.training.reproducible)
             return len(whole.names) > 1
         except ModelError:
             return False

@@ -22,8 +22,8 @@ from hpctrain.job.unused import missing_kind
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.forecast.free_memory import Room, num_gpus_of
 from hpctrain.train.forecast.size_forecast import LeastMemory, least_memory, memory_alone
+from hpctrain.train.free_memory import Room, num_gpus_of
 
 _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")
 _OF_SAMPLES = ("data.context", "data.grid", "data.categories")

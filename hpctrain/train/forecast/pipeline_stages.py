@@ -8,16 +8,14 @@ from math import inf
 from typing import Any
 
 from hpctrain.collectives.group import Group
-from hpctrain.data.open import OpenedData
 from hpctrain.formatting import duration, listed
 from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.nn.blocks import Blocks
+from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.placement import Placement
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.train.forecast.block_costs import first_samples
 from hpctrain.train.forecast.node_model import NodeModel
 
 
@@ -78,10 +76,8 @@ class ModelInChunks:
 def cut_model(
     training: Training,
     parallel: Parallel,
-    data: OpenedData,
     blocks: Blocks,
     world: Group,
-    axes: Mapping[str, Group],
     before: Mapping[str, Any],
     time_model: Callable[[], ModelTimings],
 ) -> ModelInChunks | None:
@@ -93,18 +89,11 @@ def cut_model(
     The result is the same on every rank, and None if one stage has the whole model. Raises SettingsError, on every
     rank, if the model has too few blocks.
     """
-    stages = axes["pipeline"].size
-    if stages == 1:
+    mesh = Plan.fit(parallel, world.size)
+    if mesh.axes["pipeline"] == 1:
         return None
     ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
-
-    def check_on_first() -> None:  # they may share cores
-        if not world.rank:
-            blocks.check(first_samples(data, 2).inputs, same_bits=training.reproducible)
-
-    ranks.each(check_on_first)
-    mesh = Plan.fit(parallel, world.size)
-    schedule = step_schedule(training, parallel, mesh.axes["data"], stages)
+    schedule = step_schedule(training, parallel, mesh.axes["data"], mesh.axes["pipeline"])
     num_blocks, num_chunks = len(blocks.names), schedule.placement.num_chunks
 
     def cut(starts: Sequence[int]) -> ModelInChunks:
@@ -112,7 +101,7 @@ def cut_model(
 
     starts, ends = parallel.cut, before.get("chunk_ends", ())
     if starts != "auto":
-        return ranks.each(lambda: cut(starts))
+        return cut(starts)
     if len(ends) == num_chunks and ends[-1] == num_blocks:
         return cut(ends[:-1])
     timings = time_model()

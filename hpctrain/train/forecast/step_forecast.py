@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from math import prod
 
 import numpy as np
@@ -15,33 +14,33 @@ from hpctrain.comm.solo import Solo
 from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.costs.strategy_of import planned_strategy
 from hpctrain.costs.timed_model import TimedModel
-from hpctrain.data.open import OpenedData, open_data
+from hpctrain.data.open import OpenedData
 from hpctrain.data.order import num_batches
 from hpctrain.job.settings import Job, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.model_size import SizeCheck
-from hpctrain.nn.blocks import Blocks, build_stage
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Blocks, build_stage
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.train.engines.build_engine import as_learned, build_engine, import_library, open_blocks
-from hpctrain.train.forecast.block_costs import TimingSetup, first_samples, measure_blocks, measure_model
-from hpctrain.train.forecast.free_memory import Room, free_bytes, num_gpus_of
+from hpctrain.train.build_model import engine_builder, open_blocks
+from hpctrain.train.engines.build_engine import import_library
+from hpctrain.train.forecast.block_costs import TimingSetup, measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_batch, step_schedule
 from hpctrain.train.forecast.size_forecast import costs_of_shapes
 from hpctrain.train.forecast.step_overhead import measure_overhead
+from hpctrain.train.free_memory import free_bytes, num_gpus_of
+from hpctrain.train.job_data import JobData
 
 
 def timing_setup(job: Job, data: OpenedData, group: Group) -> TimingSetup:
     """What this rank needs to time the model of a job."""
-    return TimingSetup(job.training, job.optimizer, data, group, partial(build_engine, job, data, group))
+    return TimingSetup(job.training, job.optimizer, data, group, engine_builder(job, data, group).engine_alone)
 
 
 def forecast(
@@ -167,17 +166,7 @@ def open_alone(job: Job) -> tuple[Group, OpenedData]:
     Imports the library that the job computes with.
     """
     import_library(job.model.engine)
-    data = open_data(
-        job.data,
-        dtype=job.training.dtype,
-        rank=0,
-        size=1,
-        gather=lambda value: [value],
-        loss=job.loss,
-        for_images=job.sees_images,
-        free_bytes=Room.here(1).rank_bytes,
-    )
-    return Group(Solo()), as_learned(job, data)
+    return Group(Solo()), JobData(job.data, job.training, job.loss, job.sees_images, job.draws).open_alone()
 
 
 def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
@@ -206,8 +195,8 @@ def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
 
 def _blocks_of_first_rank(job: Job, data: OpenedData, mesh: Mesh, size_check: SizeCheck | None = None) -> Blocks:
     """The first rank has the largest part."""
-    tensor, domain = TensorAxis(size=mesh.axes["tensor"]), DomainAxis(size=mesh.axes["domain"])
-    return open_blocks(job, data, tensor, domain, ExpertAxis(size=mesh.axes["experts"]), size_check=size_check)
+    degrees = {axis: degree for axis, degree in mesh.axes.items() if axis != "data"}
+    return open_blocks(job, data, ModelAxes.of_first_rank(**degrees), size_check)
 
 
 def _from_shapes(
@@ -247,7 +236,7 @@ def _timed(
         return JobForecast(step, None, batch_size, free)
 
     if stages > 1:
-        blocks.check(first_samples(data, 2).inputs, same_bits=job.training.reproducible)
+        blocks.check_blocks(same_bits=job.training.reproducible)
     costs = measure_blocks(setup, blocks, num_samples, schedule.splits_backward, free)
     starts = job.parallel.cut
     if starts == "auto":

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpctrain.arrays.freed_memory import freeing_everything
-from hpctrain.nn.blocks import Blocks
 from hpctrain.parallel.distribution import Distribution
+from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost
-from hpctrain.train.forecast.block_costs import TimingSetup, first_samples, median_seconds
+from hpctrain.train.build_model import first_samples
+from hpctrain.train.forecast.block_costs import TimingSetup, median_seconds
 from hpctrain.train.step import train_step
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes

@@ -263,7 +263,7 @@ def test_what_cannot_be_distributed_is_refused(group: Group) -> None:
         hpctrain.SettingsError, match=r'strategy is "allreduce", but must be one of .*did you mean all_reduce'
     ):
         hpctrain.distribute(model, optimizer, "allreduce", group=group)
-    with pytest.raises(hpctrain.SettingsError, match="precision=fp16_mixed needs a loss scale"):
+    with pytest.raises(hpctrain.SettingsError, match="precision=fp16_mixed: this needs a loss scale"):
         hpctrain.distribute(model.float(), optimizer, group=group, precision="fp16_mixed")
     with pytest.raises(hpctrain.MeshError, match=rf"but the world has {group.size}"):
         hpctrain.distribute(model, optimizer, group=group, data=group.size + 1)

@@ -23,13 +23,14 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Model, Optimizer, Parallel
 from hpctrain.launch.world import World
 from hpctrain.layout.blocks import block
-from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
+from hpctrain.parallel.axes import ModelAxes, domain_axis
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.model_parallel import domain_axis
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.engines.nn_engine import NnEngine
@@ -59,22 +60,20 @@ def make_engine(library: str, model: Model, axes: Any = None) -> Any:
     if model.kind == "unet":
         sizes |= {"input_shape": FIELDS, "num_outputs": prod(FIELDS)}
         loss = "mse"
+    split = ModelAxes()
     if axes:
         tensor = axes["tensor"]
-        sizes |= {
-            "axis": TensorAxis(tensor.rank, tensor.size, tensor.all_reduce),
-            "domain": domain_axis(axes["domain"]),
-        }
+        split = ModelAxes(domain_axis(axes["domain"]), TensorAxis(tensor.rank, tensor.size, tensor.all_reduce))
     settings = Optimizer(name="momentum", lr=0.1)
     if library == "torch":
-        blocks = torch_blocks(model, **sizes)
+        blocks = split_model(built_in_model(model, **sizes), split)
         stage = blocks.build()
         torch_optimizer = build_torch_optimizer(settings, stage.model.parameters())
         return TorchEngine(
             stage.model, torch_optimizer, loss=torch_loss.LOSSES[loss], seed=3, domain=stage.domain
         ), blocks
     xp = import_module(library)
-    blocks = nn_blocks(model, xp, **sizes)
+    blocks = split_model(built_in_model(model, xp, **sizes), split)
     stage = blocks.build()
     optimizer = build_optimizer(settings, stage.model.named_parameters())
     return NnEngine(stage.model, optimizer, xp, loss=nn_loss.LOSSES[loss], domain=stage.domain), blocks

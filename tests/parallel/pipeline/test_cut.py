@@ -11,8 +11,8 @@ from hpctrain.data.open import open_data
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.plan import Plan
-from hpctrain.train.engines.build_engine import open_blocks
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.train.build_model import open_blocks
 from hpctrain.train.forecast.node_model import time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model
 from hpctrain.train.forecast.step_forecast import forecast_run, time_model, timed_model
@@ -23,15 +23,12 @@ MLP = ("model.kind=mlp", "model.hidden=[30, 20, 10]", "model.engine=numpy")  # 1
 def cut_by(group: Group, *settings: str, before: dict[str, Any] | None = None) -> ModelInChunks | None:
     job = load_job(None, [*MLP, *settings])
     data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
-    axes = Plan.axes_of(Plan.fit(job.parallel, group.size), group)
     blocks = open_blocks(job, data)
     return cut_model(
         job.training,
         job.parallel,
-        data,
         blocks,
         group,
-        axes,
         before or {},
         lambda: time_model(job, data, blocks, group),
     )
@@ -83,7 +80,7 @@ def test_links_are_timed_where_there_are_some(group: Group) -> None:
 def test_a_model_that_is_not_cut_can_be_timed_too(group: Group, axis: str, num_blocks: int) -> None:
     job = load_job(None, [*MLP, f"parallel.{axis}={group.size}"])
     data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
-    blocks = open_blocks(job, data, TensorAxis(group.rank, group.size) if axis == "tensor" else None)
+    blocks = open_blocks(job, data, ModelAxes(tensor=TensorAxis(group.rank, group.size)) if axis == "tensor" else None)
     timings = time_model(job, data, blocks, group)
     assert group.comm.gather_objects(timings) == [timings] * group.size
     step = forecast_run(job, data, group.size, blocks, timings, ())

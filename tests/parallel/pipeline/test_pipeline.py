@@ -18,7 +18,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as even_blocks
-from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
@@ -49,7 +49,7 @@ def make_engine(library: str, placement: Placement, stage: int, model: Model, dt
     optimizer = Optimizer(name="adam" if dtype == "float64" else "momentum", lr=0.01)
     sizes = {"input_shape": (5,), "num_outputs": TOKENS if model is TIED else 3, "seed": 3, "dtype": dtype}
     xp = {"numpy": np, "cupy": cupy}.get(library)
-    blocks = nn_blocks(model, xp, **sizes) if xp else torch_blocks(model, **sizes)
+    blocks = built_in_model(model, xp, **sizes) if xp else built_in_model(model, **sizes)
     number, num_chunks = len(blocks.names), placement.num_chunks
     ranges = [range(number)[its] for its in even_blocks(number, num_chunks)]
     own = blocks.build({chunk: ranges[chunk] for chunk in placement.chunks_of(stage)} if num_chunks > 1 else None)

@@ -30,12 +30,13 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as blocks_of
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Part
-from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
+from hpctrain.parallel.axes import ModelAxes, tensor_axis
 from hpctrain.parallel.distribution import Distribution
-from hpctrain.parallel.model_parallel import tensor_axis
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.tensor.gradients import TensorGradients
@@ -101,14 +102,18 @@ def train(
     training = Training(label_smoothing=SMOOTHING.get(model, 0.0))
     engine: Any
     if library == "torch":
-        blocks = torch_blocks({**MODELS, **GROUPED}[model], **sizes, dtype="float64", axis=axis)
+        blocks = split_model(
+            built_in_model({**MODELS, **GROUPED}[model], **sizes, dtype="float64"), ModelAxes(tensor=axis)
+        )
         own = blocks.build(chunks_of(settings, mesh, group.rank, len(blocks.names)))
         stepper = build_torch_optimizer(optimizer, own.model.parameters())
         loss = build_loss("cross_entropy", training, torch_loss.LOSSES, split_cross_entropy, own.classes)
         engine = TorchEngine(own.model, stepper, loss=loss, seed=3, chunks=own.chunks)
     else:
         xp = import_module(library)
-        blocks = nn_blocks({**MODELS, **GROUPED}[model], xp, **sizes, dtype="float64", axis=axis)
+        blocks = split_model(
+            built_in_model({**MODELS, **GROUPED}[model], xp, **sizes, dtype="float64"), ModelAxes(tensor=axis)
+        )
         own = blocks.build(chunks_of(settings, mesh, group.rank, len(blocks.names)))
         stepper = build_optimizer(optimizer, own.model.named_parameters())
         loss = build_loss("cross_entropy", training, nn_loss.LOSSES, nn_loss.split_cross_entropy, own.classes)

@@ -23,7 +23,8 @@ from hpctrain.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.layout.parts import Parts
 from hpctrain.models import build
 from hpctrain.nn.module import Array, Module, Parameter, Saved
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.tensor.features import Features
 
 
@@ -90,7 +91,7 @@ def test_a_layer_defined_here_trains_on_tensor_and_domain_ranks_as_in_one_proces
     monkeypatch.setitem(build._KINDS, "cnn", scaled_cnn)
     size, alone = world.group.size, replace(world, group=world.group.alone())
     sizes = {"input_shape": (1, 8, 8), "num_outputs": 10, "seed": 0, "dtype": "float64"}
-    assert "1.weight" in build.torch_blocks(Model(), **sizes, axis=TensorAxis(0, size)).parts
+    assert "1.weight" in split_model(build.built_in_model(Model(), **sizes), ModelAxes.of_first_rank(tensor=size)).parts
 
     meshes = {0.3: [(size, 1)], 0.0: [(1, size), *[(2, 2)] * (size == 4)]}  # dropout has no rule for rows
     for dropout, degrees in meshes.items():

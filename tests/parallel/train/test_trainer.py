@@ -148,11 +148,11 @@ def test_all_ranks_choose_the_same_strategy(
 
     kept = go_on("parallel.strategy=auto")
     assert kept.parallel == staged.parallel
-    assert "parallel.strategy=auto keeps the earlier choice of this run" in kept.plan.notes[-1]
+    assert "parallel.strategy=auto keeps the earlier choice of this run" in kept.notes[-1]
     assert kept.saver.state["chosen"] == staged.saver.state["chosen"]
     assert go_on("parallel.strategy=auto", "parallel.pipeline=1").plan.axes["pipeline"].size == 1
     checkpoint.state["world_size"] += 1
-    assert not any("keeps the earlier" in note for note in go_on("parallel.strategy=auto").plan.notes)
+    assert not any("keeps the earlier" in note for note in go_on("parallel.strategy=auto").notes)
 
 
 @pytest.mark.mpi(min_size=2)

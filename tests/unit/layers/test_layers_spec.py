@@ -13,7 +13,7 @@ from hpctrain.layers.conv import ConvSpec
 from hpctrain.layers.embedding import EmbeddingSpec
 from hpctrain.layers.linear import LinearSpec
 from hpctrain.layers.spec import LayerSpec
-from hpctrain.layers.split import split_model
+from hpctrain.layers.split import SplitModel
 from hpctrain.nn.activation import Tanh
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
@@ -50,15 +50,14 @@ def test_a_missing_rule_is_refused_by_name(
     first: LayerSpec, shape: tuple[int, ...], domain: int, tensor: TensorAxis, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
-        split_model([first, NoRulesSpec()], shape, (DomainAxis(0, domain), tensor, ExpertAxis()))
+        SplitModel([first, NoRulesSpec()], shape).split_samples(DomainAxis(0, domain)).split_layers(tensor)
 
 
 def test_a_convolution_stays_whole_before_a_layer_without_a_rule() -> None:
     layers = [ConvSpec(1, 4, 3), NoRulesSpec(), ConvSpec(4, 1, 3)]
-    assert split_model(layers, (1, 4, 4), (DomainAxis(), TensorAxis(0, 2), ExpertAxis(0, 2))).layers == layers
+    assert SplitModel(layers, (1, 4, 4)).split_layers(TensorAxis(0, 2)).split_experts(ExpertAxis(0, 2)).layers == layers
 
 
 def test_a_whole_linear_layer_cannot_take_some_positions() -> None:
-    axes = DomainAxis(), TensorAxis(0, 2, positions=4), ExpertAxis()
     with pytest.raises(ModelError, match="linear has fewer outputs than ranks"):
-        split_model([EmbeddingSpec(5, 4), LinearSpec(4, 1)], (4,), axes)
+        SplitModel([EmbeddingSpec(5, 4), LinearSpec(4, 1)], (4,)).split_layers(TensorAxis(0, 2, positions=4))

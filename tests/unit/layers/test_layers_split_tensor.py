@@ -17,21 +17,21 @@ from hpctrain.layers.embedding import EmbeddingSpec, TiedLinearSpec
 from hpctrain.layers.linear import LinearSpec
 from hpctrain.layers.norm import LayerNormSpec
 from hpctrain.layers.spec import LayerSpec, Shape
-from hpctrain.layers.split import split_model
+from hpctrain.layers.split import SplitModel
 from hpctrain.layout.parts import Part, held_shape, whole_shape
-from hpctrain.models.build import build_nn, check_shape, nn_blocks
+from hpctrain.models.build import build_nn, built_in_model, check_shape
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.unet import unet
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.parallelize import split_model
 
 GPT = Model(kind="transformer", layers=2, width=24, heads=6)
 SIZES: dict[str, Any] = {"input_shape": (5,), "num_outputs": 11, "seed": 3, "dtype": "float64"}
 
 
 def split(layers: Sequence[LayerSpec], shape: Shape, rank: int, size: int) -> Sequence[LayerSpec]:
-    return split_model(layers, shape, (DomainAxis(), TensorAxis(rank, size), ExpertAxis())).layers
+    return SplitModel(layers, shape).split_layers(TensorAxis(rank, size)).layers
 
 
 def layers_of(settings: Model = GPT, rank: int = 0, size: int = 3) -> Sequence[LayerSpec]:
@@ -39,7 +39,9 @@ def layers_of(settings: Model = GPT, rank: int = 0, size: int = 3) -> Sequence[L
 
 
 def test_large_matrices_are_cut_and_together_whole() -> None:
-    of_ranks = [nn_blocks(GPT, np, **SIZES, axis=TensorAxis(rank, 3)) for rank in range(3)]
+    of_ranks = [
+        split_model(built_in_model(GPT, np, **SIZES), ModelAxes(tensor=TensorAxis(rank, 3))) for rank in range(3)
+    ]
     whole = {name: its.value for name, its in build_nn(GPT, np, **SIZES).named_parameters()}
     shared = {name for name in whole if any(kind in name for kind in ("qkv", "expansion", "projection.weight"))}
     shared |= {"0.weight", "8.weight", "8.bias"}  # vectors and logits of tokens

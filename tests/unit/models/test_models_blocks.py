@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from hpctrain.job.settings import Model
-from hpctrain.models.build import build_nn, build_torch, nn_blocks, torch_blocks
-from hpctrain.nn.blocks import Blocks
+from hpctrain.models.build import build_nn, build_torch, built_in_model
 from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.parallel.divisible import Blocks
 
 MODELS = {
     "cnn": (Model(channels=[3, 4], hidden=[9, 7], dropout=0.3), (8, 8)),
@@ -27,8 +27,8 @@ def blocks_and_whole(library: str, kind: str) -> tuple[Blocks, dict[str, np.ndar
     settings, shape = MODELS[kind]
     sizes = {"input_shape": shape, "num_outputs": 5, "seed": 3, "dtype": "float32"}
     if library == "torch":
-        return torch_blocks(settings, **sizes), weights(build_torch(settings, **sizes))
-    return nn_blocks(settings, np, **sizes), weights(build_nn(settings, np, **sizes))
+        return built_in_model(settings, **sizes), weights(build_torch(settings, **sizes))
+    return built_in_model(settings, np, **sizes), weights(build_nn(settings, np, **sizes))
 
 
 def weights(model: object) -> dict[str, np.ndarray]:
@@ -66,7 +66,7 @@ def test_chunks_of_a_stage_are_parts_of_its_model(library: str) -> None:
 def test_stages_with_the_embedding_and_the_head_both_have_the_weights_of_a_tied_one(library: str) -> None:
     settings = MODELS["transformer"][0].model_copy(update={"tied": True})
     sizes = {"input_shape": (8,), "num_outputs": 5, "seed": 3, "dtype": "float32"}
-    blocks = torch_blocks(settings, **sizes) if library == "torch" else nn_blocks(settings, np, **sizes)
+    blocks = built_in_model(settings, **sizes) if library == "torch" else built_in_model(settings, np, **sizes)
     first, middle, last = (blocks.build({number: range(3 * number, 3 * number + 3)}) for number in range(3))
     assert {name.partition(".")[0] for name in weights(middle.model)} == {"3", "4", "5"}
     assert {name.partition(".")[0] for name in weights(last.model)} == {"0", "6", "7"}
@@ -90,10 +90,10 @@ def test_a_rank_needs_memory_for_its_own_blocks_alone(library: str) -> None:
     program = f"""
 import resource, numpy, {library}
 from hpctrain.job.settings import Model
-from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.models.build import built_in_model, built_in_model
 settings = Model(kind="mlp", hidden=[2**10, 2**10, 2**17, 2**17])
 sizes = dict(input_shape=(8,), num_outputs=4, seed=0, dtype="float32")
-blocks = torch_blocks(settings, **sizes) if {library!r} == "torch" else nn_blocks(settings, numpy, **sizes)
+blocks = built_in_model(settings, **sizes) if {library!r} == "torch" else built_in_model(settings, numpy, **sizes)
 with open("/proc/self/statm") as file:
     now = int(file.read().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (now + 2**30, now + 2**30))

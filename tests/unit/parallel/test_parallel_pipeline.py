@@ -29,7 +29,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Checkpoint, Model, Optimizer
 from hpctrain.layout.blocks import block, blocks
-from hpctrain.models.build import nn_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.distribution import Distribution
@@ -103,7 +103,7 @@ def make(
     mesh: Mesh | None, group: Group, micro_batches: int, dtype: str, model: str = "mlp"
 ) -> tuple[NnEngine, Distribution]:
     """What a rank trains; `micro_batches` are those of a reproducible sum."""
-    whole = nn_blocks(MODELS[model], np, input_shape=(5,), num_outputs=3, seed=3, dtype=dtype)
+    whole = built_in_model(MODELS[model], np, input_shape=(5,), num_outputs=3, seed=3, dtype=dtype)
     settings = load_parallel(mesh.settings if mesh else {})
     chunks = None
     if mesh:

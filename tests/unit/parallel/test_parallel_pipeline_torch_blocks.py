@@ -14,9 +14,10 @@ import torch
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.nn import torch_loss
-from hpctrain.nn.blocks import Stage
 from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.schedules.cut import cut_evenly
 from hpctrain.train.engines.torch_engine import TorchEngine
 
@@ -126,10 +127,10 @@ def with_complex_activations() -> torch.nn.Module:
     ],
 )
 def test_its_stages_give_its_loss_and_gradients(make_module: Callable[[], torch.nn.Module], begins: list[int]) -> None:
-    def blocks() -> ModuleBlocks:
+    def blocks() -> UserModule:
         """As on a rank of its own: of a module of its own."""
         torch.manual_seed(0)
-        return ModuleBlocks(make(make_module()))
+        return UserModule(make(make_module()))
 
     def stage(number: int) -> Stage:
         its = blocks()
@@ -146,7 +147,7 @@ def test_its_stages_give_its_loss_and_gradients(make_module: Callable[[], torch.
 def test_other_blocks_are_freed() -> None:
     module = make(Net())
     others = weakref.ref(module.head)
-    stage = ModuleBlocks(module).build({1: range(1, 4)})
+    stage = UserModule(module).build({1: range(1, 4)})
     del module
     gc.collect()
     assert [name for name, _ in stage.model.named_parameters()] == ["body.second.weight", "body.second.bias"]
@@ -156,7 +157,7 @@ def test_other_blocks_are_freed() -> None:
 def test_children_of_a_sequential_are_its_blocks() -> None:
     relu = torch.nn.ReLU()
     module = torch.nn.Sequential(torch.nn.Linear(3, 3), relu, torch.nn.Linear(3, 3), relu)
-    blocks = ModuleBlocks(module)
+    blocks = UserModule(module)
     assert blocks.names == ["0", "1", "2", "3"]
     assert list(blocks.build({1: range(1, 3), 3: range(3, 4)}).model.state_dict()) == ["2.weight", "2.bias"]
 
@@ -176,7 +177,7 @@ class Aliases(torch.nn.Module):
 
 
 def test_stages_have_the_names_of_the_whole() -> None:
-    whole, blocks = Aliases(), ModuleBlocks(Aliases())
+    whole, blocks = Aliases(), UserModule(Aliases())
     stages = [blocks.build({number: range(number, number + 1)}).model for number in range(3)]
     assert set().union(*(its.state_dict() for its in stages)) == set(whole.state_dict())
     trained = {name for its in stages for name, _ in its.named_parameters()}
@@ -222,7 +223,7 @@ LAYERS = (torch.nn.Linear(3, 3), torch.nn.Linear(3, 3))
 )
 def test_a_module_that_would_train_otherwise_in_parts_is_refused(module: torch.nn.Module, text: str) -> None:
     with pytest.raises(ModelError, match=text):
-        ModuleBlocks(module).build({0: range(1)})
+        UserModule(module).build({0: range(1)})
 
 
 class Between(Net):
@@ -256,12 +257,12 @@ def test_blocks_must_compute_what_the_module_does() -> None:
     right, *others = (ModuleBlocks(make(its())) for its in (Net, Between, OtherDropout))
     recurrent = ModuleBlocks(make(Recurrent(torch.nn.LSTM(6, 5), torch.nn.Linear(5, 3))))
     state = torch.random.get_rng_state()
-    right.check(BATCH.inputs, same_bits=True)
+    right.check(torch.from_numpy(BATCH.inputs), same_bits=True)
     for other in others:
         with pytest.raises(ModelError, match=r"pipeline_blocks\(\), called in order, do not compute the same as its"):
-            other.check(BATCH.inputs, same_bits=False)
+            other.check(torch.from_numpy(BATCH.inputs), same_bits=False)
     with pytest.raises(ModelError, match="a block of the Recurrent returns a tuple"):
-        recurrent.check(BATCH.inputs, same_bits=False)
+        recurrent.check(torch.from_numpy(BATCH.inputs), same_bits=False)
     assert torch.equal(torch.random.get_rng_state(), state)
 
 
@@ -274,17 +275,17 @@ def test_samples_must_not_depend_on_each_other() -> None:
     """Those of a batch come in several micro-batches."""
     module = make(torch.nn.Sequential(torch.nn.Linear(6, 5), Centred(), torch.nn.Dropout(0.5), torch.nn.Linear(5, 3)))
     with pytest.raises(ModelError, match="for a sample depends on other samples"):
-        ModuleBlocks(module).check(BATCH.inputs, same_bits=False)
+        ModuleBlocks(module).check(torch.from_numpy(BATCH.inputs), same_bits=False)
     assert all(its.training for its in module.modules())
 
 
 def test_weights_of_three_blocks_have_no_gradient_of_the_same_bits_on_every_cut() -> None:
     layer = torch.nn.Linear(6, 6)
     two, three = (ModuleBlocks(make(torch.nn.Sequential(*its))) for its in ([layer] * 2, [layer] * 3))
-    two.check(BATCH.inputs, same_bits=True)
-    three.check(BATCH.inputs, same_bits=False)
+    two.check(torch.from_numpy(BATCH.inputs), same_bits=True)
+    three.check(torch.from_numpy(BATCH.inputs), same_bits=False)
     with pytest.raises(ModelError, match=r'3 blocks share "0\.weight"'):
-        three.check(BATCH.inputs, same_bits=True)
+        three.check(torch.from_numpy(BATCH.inputs), same_bits=True)
 
 
 class Noisy(torch.nn.Module):
@@ -302,7 +303,7 @@ class Noisy(torch.nn.Module):
 )
 def test_random_numbers_that_are_not_keyed_are_refused(layer: torch.nn.Module, name: str) -> None:
     module = make(torch.nn.Sequential(torch.nn.Linear(6, 6), layer, torch.nn.Linear(6, 3)))
-    engine = engine_of(ModuleBlocks(module).build({0: range(2), 1: range(2, 3)}))
+    engine = engine_of(UserModule(module).build({0: range(2), 1: range(2, 3)}))
     with pytest.raises(ModelError, match=f"the layer {name} uses random numbers that are not keyed"):
         engine.forward(BATCH)
 
@@ -322,9 +323,9 @@ def test_buffers_that_each_pass_changes_are_refused() -> None:
     for layer in (Table(), normed):
         module = make(torch.nn.Sequential(torch.nn.Linear(6, 6), layer, torch.nn.Linear(6, 3)))
         before = {name: its.clone() for name, its in module.named_buffers()}
-        ModuleBlocks(module).check(BATCH.inputs, same_bits=False)
+        ModuleBlocks(module).check(torch.from_numpy(BATCH.inputs), same_bits=False)
         assert all(torch.equal(module.get_buffer(name), its) for name, its in before.items())
-        engine = engine_of(ModuleBlocks(module).build({0: range(2), 1: range(2, 3)}))
+        engine = engine_of(UserModule(module).build({0: range(2), 1: range(2, 3)}))
         engine.forward(BATCH)
         if layer is not normed:
             engine.forward(BATCH)

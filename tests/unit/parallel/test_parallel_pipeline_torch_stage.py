@@ -12,8 +12,16 @@ from torch.utils.checkpoint import checkpoint
 
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Parallel
-from hpctrain.parallel.pipeline.torch_stage import TorchStage
-from hpctrain.parallel.plan import schedule_of
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.parallelize import split_model
+from hpctrain.parallel.torch_user_module import LoopModule
+
+
+def stage_of(module, cut, number, example_inputs=()):
+    """One of two stages, as `distribute` makes it."""
+    model = LoopModule(module, example_inputs, {}, (), Parallel(pipeline=2, cut=cut), seed=0)
+    split_model(model, ModelAxes(num_stages=2)).check_blocks(same_bits=False)
+    return model.build({number: model.choose_cut(2)[number]}).model
 
 
 class Centred(torch.nn.Module):
@@ -163,13 +171,11 @@ def test_example_inputs_show_what_would_train_otherwise_in_stages(
     kind: Callable[[], torch.nn.Module], text: str
 ) -> None:
     with pytest.raises(ModelError, match=text):
-        TorchStage(kind(), schedule_of(Parallel(pipeline=2), 2, 2), "auto", 0, 0, (torch.randn(3, 4),))
+        stage_of(kind(), "auto", 0, (torch.randn(3, 4),))
 
 
 def test_what_the_example_inputs_did_not_show_is_refused_in_the_pass_that_does_it() -> None:
-    stage = TorchStage(
-        Skipping(lambda _, x: len(x) > 2), schedule_of(Parallel(pipeline=2), 2, 2), "auto", 1, 0, (torch.randn(2, 4),)
-    )
+    stage = stage_of(Skipping(lambda _, x: len(x) > 2), "auto", 1, (torch.randn(2, 4),))
     for number in (2, 3):
         stage.begin(1, torch.randn(number, 4))
         with pytest.raises(ModelError, match="the example inputs did not show") if number > 2 else nullcontext():
@@ -193,11 +199,10 @@ def test_an_encoder_of_torch_with_padded_texts_is_cut(is_training: bool) -> None
     texts = torch.randn(3, 5, 8), torch.arange(5) >= torch.tensor([[5], [3], [2]])
     whole = Encoder().train(is_training)
     expected = whole(*texts)[~texts[1]].detach()
-    schedule = schedule_of(Parallel(pipeline=2), 2, 2)
     x: torch.Tensor = texts  # type: ignore[assignment]
     with torch.set_grad_enabled(is_training):
         for number in (0, 1):
-            stage = TorchStage(deepcopy(whole), schedule, "auto", number, 0, texts).train(is_training)
+            stage = stage_of(deepcopy(whole), "auto", number, texts).train(is_training)
             stage.begin(number, texts)
             x = stage.chunks[number](x)
     torch.testing.assert_close(x.detach()[~texts[1]], expected)
@@ -224,9 +229,7 @@ class Noisy(torch.nn.Module):
 def test_stages_have_what_they_need_in_training_only() -> None:
     model, x = Noisy(), torch.randn(3, 4)
     expected = deepcopy(model)(x)
-    first, last = (
-        TorchStage(model, schedule_of(Parallel(pipeline=2), 2, 2), "auto", its, 0, (x[:2],)) for its in (0, 1)
-    )
+    first, last = (stage_of(model, "auto", its, (x[:2],)) for its in (0, 1))
     assert not model.was_trained  # by the passes before training
     assert model.only_in_training in {*first.modules()} - {*last.modules()}
     last.begin(1, x)
@@ -272,7 +275,7 @@ class Masked(Centred):
 def test_outputs_may_be_no_numbers_and_activations_have_samples_on_another_axis() -> None:
     model, x = Masked(), torch.randn(3, 5, 4)
     expected = model(x)
-    first, last = (TorchStage(model, schedule_of(Parallel(pipeline=2), 2, 2), [1], its, 0, (x[:2],)) for its in (0, 1))
+    first, last = (stage_of(model, [1], its, (x[:2],)) for its in (0, 1))
     last.begin(1, x)
     torch.testing.assert_close(last.chunks[1](first.chunks[0](x)), expected)
 
@@ -297,9 +300,7 @@ def test_stages_of_modules_that_change_their_inputs_or_take_few(make: Callable[[
     """In the checks of such a module, too, its layers get valid inputs."""
     model, x = make(), torch.tensor([[1.0, 20, -30, 40], [2, -30, 20, 50]])
     given, expected = x.clone(), deepcopy(model)(x.clone())
-    first, last = (
-        TorchStage(model, schedule_of(Parallel(pipeline=2), 2, 2), "auto", its, 0, (given,)) for its in (0, 1)
-    )
+    first, last = (stage_of(model, "auto", its, (given,)) for its in (0, 1))
     last.begin(1, given)
     torch.testing.assert_close(last.chunks[1](first.chunks[0](given)), expected)
     torch.testing.assert_close(given, x, rtol=0, atol=0)
@@ -315,7 +316,7 @@ class Mean(torch.nn.Module):
 @pytest.mark.parametrize("mean", [Mean(), CentredInTraining()])
 def test_without_example_inputs_the_first_pass_shows_it(mean: torch.nn.Module) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 4), mean)
-    first, last = (TorchStage(model, schedule_of(Parallel(pipeline=2), 2, 2), [2], its, 0).chunks for its in (0, 1))
+    first, last = (stage_of(model, [2], its).chunks for its in (0, 1))
     x = torch.randn(3, 4)
     first[0](x).sum().backward()
     last[1](torch.ones(2, 4))  # such as stand-ins of zeros: they say nothing
@@ -327,4 +328,4 @@ def test_models_of_bfloat16_can_be_cut_into_stages() -> None:
     """NumPy has no such numbers."""
     model = torch.nn.Sequential(*(torch.nn.Linear(4, 4, dtype=torch.bfloat16) for _ in range(2)))
     inputs = (torch.ones(2, 4, dtype=torch.bfloat16),)
-    assert len([*TorchStage(model, schedule_of(Parallel(pipeline=2), 2, 2), "auto", 0, 0, inputs).parameters()]) == 2
+    assert len([*stage_of(model, "auto", 0, inputs).parameters()]) == 2

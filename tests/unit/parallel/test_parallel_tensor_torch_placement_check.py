@@ -13,16 +13,17 @@ from torch.nn.functional import scaled_dot_product_attention
 from hpctrain import check_placements, classes, column, cross_entropy, deferred_init, divided, replicated, row, split
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.layout.blocks import block
-from hpctrain.layout.rank_group import RankGroup
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers
-from hpctrain.parallel.tensor.torch_placed_blocks import PlacedBlocks
 from hpctrain.parallel.tensor.torch_placement_check import copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
+from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.tracing.torch_deferred_init import materialize
 
 HEADS, HEAD = 6, 4
@@ -363,7 +364,7 @@ def test_a_job_finds_the_classes_of_a_layer_whose_weights_are_also_an_embedding(
     model[1].weight = model[0].weight
     model.tensor_placements = lambda: {"0": row(), "1": classes()}
     tokens = np.arange(18).reshape(2, 9) % 9
-    found = PlacedBlocks(model, TensorAxis(1, 2), tokens, RankGroup(0, 1, lambda its: [its])).build().classes
+    found = split_model(UserModule(model, torch.from_numpy(tokens)), ModelAxes(tensor=TensorAxis(1, 2))).build().classes
     assert found is not None
     assert (found.own, found.number) == (range(5, 9), 9)
 

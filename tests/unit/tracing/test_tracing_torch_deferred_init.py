@@ -15,6 +15,7 @@ from torch import nn
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_checks import check_optimizer
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.tracing.torch_deferred_init import deferred_init, materialize, stand_in, why_whole
 
 WIDTH = 130  # a matrix of so many rows and columns is a large tensor
@@ -110,8 +111,8 @@ def test_only_the_blocks_of_a_stage_get_memory() -> None:
     module = deferred_init(lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4))))
     stand_in(module, torch.float64)
     module.double()
-    blocks = ModuleBlocks(module)
-    blocks.check(np.ones((2, WIDTH)), same_bits=False)
+    blocks = UserModule(module, torch.ones(2, WIDTH).double())
+    blocks.check_blocks(same_bits=False)
     copied = blocks.build_copy({0: range(1)}, lambda _: None)
     assert copied.model.get_parameter("0.weight").is_contiguous()
     blocks.build({1: range(1, 3)})
@@ -134,7 +135,7 @@ def test_blocks_in_another_order_are_seen_without_memory() -> None:
     module = deferred_init(Net)
     stand_in(module)
     with pytest.raises(ModelError, match="do not compute the same as its forward"):
-        ModuleBlocks(module).check(np.ones((2, WIDTH), np.float32), same_bits=False)
+        ModuleBlocks(module).check(torch.ones(2, WIDTH), same_bits=False)
 
 
 def read_a_file(layer: nn.Linear) -> None:

@@ -8,7 +8,7 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.job.settings import Model, Optimizer
-from hpctrain.models.build import nn_blocks, torch_blocks
+from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
@@ -29,7 +29,7 @@ def make_engine(library: str, kind: str, is_cut: bool, dropout: float = 0.3) -> 
     settings, begins = MODELS[kind]
     settings = settings.model_copy(update={"dropout": dropout})
     sizes = {"input_shape": (8,) if "transformer" in kind else (8, 8), "num_outputs": 5, "seed": 1, "dtype": "float64"}
-    blocks = nn_blocks(settings, np, **sizes) if library == "numpy" else torch_blocks(settings, **sizes)
+    blocks = built_in_model(settings, np, **sizes) if library == "numpy" else built_in_model(settings, **sizes)
     ends = [*begins[1:], len(blocks.names)]
     stage = blocks.build(dict(enumerate(map(range, begins, ends))) if is_cut else None)
     if library == "numpy":

@@ -18,13 +18,12 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
-from hpctrain.nn.blocks import Blocks
-from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-from hpctrain.train.engines.build_engine import open_blocks
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Blocks
+from hpctrain.parallel.torch_user_module import UserModule
+from hpctrain.train.build_model import first_samples, open_blocks
 from hpctrain.train.forecast import step_overhead
-from hpctrain.train.forecast.block_costs import first_samples, measure_blocks, median_seconds
+from hpctrain.train.forecast.block_costs import measure_blocks, median_seconds
 from hpctrain.train.forecast.step_forecast import timing_setup
 from hpctrain.train.forecast.step_overhead import measure_overhead
 
@@ -82,7 +81,7 @@ def test_a_rank_that_shares_out_layers_has_the_costs_of_its_part(digits: OpenedD
     """The second layer takes 50 of 100 features, and its outputs are summed; the first one gives no gradient."""
     job = load_job(None, ["model.kind=mlp", "model.hidden=[100, 50]", "model.dropout=0", f"model.engine={engine}"])
     costs = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, TensorAxis(size=2)), 3, False
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(tensor=2)), 3, False
     )
     assert [its.weight_bytes for its in costs] == [4 * its for its in (0, 65 * 50, 0, 0, 51 * 50, 0, 0, 50 * 5 + 10)]
     sums = {number: its.exchanges for number, its in enumerate(costs) if any(its.exchanges)}
@@ -99,7 +98,7 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
     job = load_job(None, model)
     whole = measure_blocks(timing_setup(job, digits, Group(Solo())), open_blocks(job, digits), 2, False)
     costs = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, domain=DomainAxis(size=2)), 2, False
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(domain=2)), 2, False
     )
     assert [its.weight_bytes for its in costs] == [its.weight_bytes for its in whole]
     assert sum(its.saved_bytes for its in costs) < 0.7 * sum(its.saved_bytes for its in whole)
@@ -107,7 +106,7 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
     sums, rows = (Sum("domain", 2 * 4),) * 2, (AllToAll("domain", 2 * 3 * 1 * 2 * 4),)
     found = [its.exchanges for its in costs if any(its.exchanges)]
     channels = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, TensorAxis(size=2)), 2, False
+        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(tensor=2)), 2, False
     )
     assert not any(isinstance(each, Borders) for its in channels for each in chain(*its.exchanges))
     assert found == [(first, ()), (sums, sums), (second, second), (sums, sums), (rows, rows)]
@@ -126,7 +125,7 @@ def test_a_module_of_the_users_own_stays_as_it_is(digits: OpenedData, settings: 
     module = torch.nn.Sequential(torch.nn.Flatten(), layers, torch.nn.Linear(20, 10))
     before = {name: its.detach().clone() for name, its in module.named_parameters()}
     job = load_job(None, ["optimizer.name=adam", *settings])
-    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), ModuleBlocks(module), 3, splits_backward=True)
+    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), UserModule(module), 3, splits_backward=True)
     assert len(costs) == 3
     for name, its in module.named_parameters():
         assert its.grad is None

@@ -15,12 +15,11 @@ from hpctrain.models.build import built_in_size
 from hpctrain.models.factory import call_factory
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.engines.build_engine import build_engine, open_blocks
-from hpctrain.train.forecast.block_costs import first_samples
-from hpctrain.train.forecast.free_memory import Room
+from hpctrain.train.build_model import engine_builder, first_samples, open_blocks
 from hpctrain.train.forecast.memory_check import explained, why_too_large
 from hpctrain.train.forecast.size_forecast import least_memory
 from hpctrain.train.forecast.step_forecast import open_alone
+from hpctrain.train.free_memory import Room
 
 TEXT = "data.source=text data.context=8 model.width=8 data.path=" + __file__
 KINDS = [
@@ -50,7 +49,7 @@ def test_sizes_from_shapes_are_those_of_the_real_model(kind: str, engine: str, t
     job = load_job(tmp_path / "job.toml", [*kind.split(), f"model.engine={engine}", "run.device=cpu"])
     group, data = open_alone(job)
     size = built_in_size(job.model, data.train.sample_shape, data.train.num_outputs)
-    real, batch = build_engine(job, data, group, open_blocks(job, data).build), first_samples(data, 4)
+    real, batch = engine_builder(job, data, group).engine_alone(open_blocks(job, data).build), first_samples(data, 4)
     assert size.trained == real.num_weights
     assert 4 * 4 * size.blocks[-1].outputs == real.forward(batch).outputs.nbytes
     saved = real.saved_bytes(lambda: real.forward(batch))

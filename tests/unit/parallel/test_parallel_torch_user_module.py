@@ -8,10 +8,11 @@ import sys
 PROGRAM = """
 import resource, numpy, torch
 from hpctrain import column, row
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.tracing.torch_deferred_init import deferred_init, stand_in
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.tensor.torch_placed_blocks import PlacedBlocks
+from hpctrain.parallel.torch_user_module import UserModule
 
 WIDTH, DEPTH, RANKS = 2000, 8, 4
 torch.set_num_threads(1)
@@ -26,7 +27,7 @@ axis = TensorAxis(1, RANKS, lambda array: array)
 inputs = numpy.random.default_rng(0).normal(size=(2, WIDTH)).astype("float32")
 model = deferred_init(make)
 stand_in(model)
-blocks = PlacedBlocks(model, axis, inputs, RankGroup(0, 1, lambda value: [value]), in_stages=True)
+blocks = split_model(UserModule(model, torch.from_numpy(inputs)), ModelAxes(tensor=axis, num_stages=2))
 stage_bytes, pages = 4 * DEPTH * WIDTH**2, int(open("/proc/self/statm").read().split()[5])
 limit = pages * resource.getpagesize() + int(0.7 * stage_bytes)
 resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))

@@ -1,0 +1,69 @@
+"""The axes of the mesh on which ranks divide a model, in the form in which its layers use them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
+from hpctrain.collectives.group import Group
+from hpctrain.collectives.neighbours import Neighbours
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.experts import ExpertAxis
+from hpctrain.nn.tensor_axis import TensorAxis
+
+
+@dataclass(frozen=True)
+class ModelAxes:
+    """The place of a rank among those that divide a model. The default is one process with the whole model.
+
+    Attributes:
+        domain, tensor, experts: the ranks that divide its samples, its layers and its experts.
+        num_stages: of the pipeline.
+        world: all ranks, which check the model together; None for a process that only plays one of them.
+        groups: the ranks of each axis, by its name; empty without a `world`.
+    """
+
+    domain: DomainAxis = field(default_factory=DomainAxis)
+    tensor: TensorAxis = field(default_factory=TensorAxis)
+    experts: ExpertAxis = field(default_factory=ExpertAxis)
+    num_stages: int = 1
+    world: Group | None = None
+    groups: Mapping[str, Group] = field(default_factory=dict)
+
+    @classmethod
+    def connect(cls, world: Group, groups: Mapping[str, Group], tensor_communication: str) -> ModelAxes:
+        """With the `groups` of `Plan.axes_of`. All ranks."""
+        tensor = tensor_axis(groups["tensor"], tensor_communication)
+        domain, experts = domain_axis(groups["domain"]), expert_axis(groups["experts"])
+        return cls(domain, tensor, experts, groups["pipeline"].size, world, groups)
+
+    @classmethod
+    def of_first_rank(cls, *, domain: int = 1, tensor: int = 1, experts: int = 1, pipeline: int = 1) -> ModelAxes:
+        """Without the other ranks, for forecasts: the first rank has the largest part."""
+        return cls(DomainAxis(size=domain), TensorAxis(size=tensor), ExpertAxis(size=experts), pipeline)
+
+    @property
+    def ranks(self) -> RankGroup:
+        """Those of `world`, or only this process."""
+        world = self.world
+        return RankGroup(world.rank, world.size, world.comm.gather_objects) if world else RankGroup(0, 1, lambda x: [x])
+
+
+def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:
+    """`communication`: the setting `parallel.tensor_communication`. All ranks of the group."""
+    if communication == "central":
+        return TensorAxis(group.rank, group.size, partial(group.all_reduce, algorithm="naive"))
+    return TensorAxis(group.rank, group.size, group.all_reduce, SplitPhaseSum(group).start, group.all_to_all)
+
+
+def domain_axis(group: Group) -> DomainAxis:
+    """All ranks of the group."""
+    return DomainAxis(group.rank, group.size, Neighbours(group).swap, group.all_reduce, group.all_to_all)
+
+
+def expert_axis(group: Group) -> ExpertAxis:
+    """All ranks of the group."""
+    return ExpertAxis(group.rank, group.size, group.all_to_all)

@@ -1,0 +1,284 @@
+"""A user's torch module as a `DivisibleModel`: in a job, from `model.factory`, and in the user's own loop.
+
+Its structure is unknown, so each way to divide it is tried with example inputs, and compared with one process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from functools import cached_property
+from math import prod
+from typing import Any
+
+import torch
+
+from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.collectives.group import Group
+from hpctrain.errors import ModelError, SettingsError
+from hpctrain.job.settings import Parallel
+from hpctrain.layout.parts import Parts, held_shape
+from hpctrain.layout.slabs import WHOLE, DomainPart
+from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.nn.torch_operator import torch_axis
+from hpctrain.nn.without_communication import Note, without_communication
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Stage, check_trained
+from hpctrain.parallel.domain.torch_split_check import checked_split
+from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
+from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+from hpctrain.parallel.pipeline.torch_stage import TorchStage, keep_own
+from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+from hpctrain.parallel.plan import schedule_of
+from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements, without_tied
+from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
+from hpctrain.parallel.tensor.torch_placement_check import check
+from hpctrain.parallel.trainable import SharedLayers
+from hpctrain.schedules.cut import chunk_ranges, cut_evenly
+from hpctrain.tracing.torch_deferred_init import materialize, standing_in, why_whole, without_memory
+from hpctrain.tracing.torch_pytree import tensors_in
+
+
+class UserModule:
+    """Implements `Blocks`."""
+
+    def __init__(
+        self, module: torch.nn.Module, example_inputs: Any = (), placements: Mapping[str, LayerPlacement] | None = None
+    ) -> None:
+        """`example_inputs`: see `torch_pytree.call_with`. `placements`: default: those that the module defines."""
+        self._module, self._inputs, self._placements = module, example_inputs, placements
+        self._axes = ModelAxes()
+        self._layers: PlacedLayers | None = None
+        self._samples: SplitSamples | None = None
+        self.notes = why_whole(module)
+
+    def split_samples(self, axes: ModelAxes) -> None:
+        """`check_split` finds their rows, because these also pass through split layers."""
+        first, asked = next(tensors_in(self._inputs), None), f"domain={axes.domain.size}"
+        if axes.domain.size > 1 and (first is None or first.dim() < 2 or len(first) < 2):
+            raise SettingsError(
+                f"{asked} needs example inputs for a check, at least two images: distribute(..., {asked}, "
+                "example_inputs=(images[:2],))"
+            )
+
+    def split_layers(self, axes: ModelAxes) -> None:
+        """As the placements say."""
+        module, placements = self._module, self._placements
+        if not placements and axes.tensor.size == 1:
+            return
+        if placements is None:
+            placements = own_placements(module)
+            if not placements:
+                raise ModelError(
+                    f"parallel.tensor={axes.tensor.size}: a {type(module).__name__} does not define how its layers are "
+                    'divided: add a method, such as def tensor_placements(self): return {"expansion": '
+                    'hpctrain.column(), "contraction": hpctrain.row()}'
+                )
+            if axes.num_stages > 1:
+                placements = without_tied(module, placements)
+        with standing_in(module):
+            group = self._guarding(axes).get("tensor")
+            self._layers = axes.ranks.each(lambda: PlacedLayers(module, placements, torch_axis(axes.tensor), group))
+        self._placements = placements
+        if axes.num_stages > 1:
+            self._layers.check_stages()
+
+    def split_experts(self, axes: ModelAxes) -> None:
+        """Does nothing: the settings are refused."""
+
+    def check_split(self, axes: ModelAxes) -> None:
+        """With the weights of rank 0, which may be the only rank that has read them from a file."""
+        self._axes, module, world = axes, self._module, axes.world
+        if world and (self._layers or axes.domain.size > 1 or axes.num_stages > 1):
+            deferred = without_memory(module)
+            for tensor in (*module.parameters(), *module.buffers()):
+                if id(tensor) not in deferred:
+                    world.broadcast(tensor.detach())
+        if self._layers:
+            self._layers.expect(axes.ranks.collect(self._check_placements)[0])
+        if axes.domain.size > 1:
+            groups = [*self._guarding(axes).values()]
+            self._samples = checked_split(module, self._inputs, axes.domain, axes.ranks, self._layers, groups)
+
+    def _check_placements(self) -> Any:
+        """On rank 0, while the others sleep: they may share cores. Returns `PlacementFindings` there."""
+        world = self._axes.world
+        try:
+            if world and world.rank:
+                return None
+            with standing_in(self._module):
+                return check(self._module, self._placements or {}, self._inputs, self._axes.tensor.size)
+        finally:
+            if world:
+                world.comm.idle_barrier()
+
+    def _guarding(self, axes: ModelAxes) -> Mapping[str, Group]:
+        """The groups whose ranks compare their samples in each pass: none, because the trainer's loader chose them."""
+        return {}
+
+    @cached_property
+    def _blocks(self) -> ModuleBlocks:
+        return ModuleBlocks(self._module)
+
+    @property
+    def _is_one_block(self) -> bool:
+        """A module that ranks split without stages need not list its blocks."""
+        return bool(self._layers or self._samples) and self._axes.num_stages == 1
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The paths of the blocks in the module; "" for the module itself."""
+        return [""] if self._is_one_block else self._blocks.names
+
+    @property
+    def parts(self) -> Mapping[str, Parts]:
+        """Of the split layers."""
+        return self._layers.parts if self._layers else {}
+
+    @property
+    def domain(self) -> DomainPart:
+        """Each rank reads whole samples."""
+        return self._samples.part if self._samples else WHOLE
+
+    @property
+    def num_weights(self) -> Sequence[int]:
+        """Counts only trained weights."""
+        held = {
+            parameter: prod(held_shape(self.parts[name])) if name in self.parts else parameter.numel()
+            for name, parameter in self._module.named_parameters()
+            if parameter.requires_grad
+        }
+        blocks = [self._module] if self._is_one_block else self._blocks.modules
+        return [sum(held.get(parameter, 0) for parameter in block.parameters()) for block in blocks]
+
+    def check_blocks(self, *, same_bits: bool) -> None:
+        """See `ModuleBlocks.check`."""
+        self._blocks.check(self._inputs, same_bits=same_bits)
+
+    def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
+        """Uses the module itself, and reduces its parameters to those of this rank."""
+        return self._split(self._cut(chunks), chunks)
+
+    def free_others(self, stage: Stage) -> None:
+        """Unless the user's code refers to them."""
+        if stage.model is not self._module:
+            with standing_in(self._module):
+                self._blocks.free_others(stage.model.parameters())
+            self._module = stage.model
+            del self._blocks
+            keep_freed_memory()  # each micro-batch allocates the same sizes
+
+    def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
+        """Before `build`."""
+        if not (self._layers or self._samples):
+            return deepcopy(self._cut(chunks))
+        copy, axes = UserModule(copy_structure(self._module)), self._axes
+        domain, tensor, _ = without_communication(axes.domain, axes.tensor, axes.experts, note)
+        copy._axes = replace(axes, domain=domain, tensor=tensor)
+        copy._layers = self._layers and self._layers.for_copy(copy._module, torch_axis(tensor))
+        copy._samples = self._samples and SplitSamples(copy._module, self._samples.layout, domain, copy._layers)
+        stage = copy.build(chunks)
+        for parameter in stage.model.parameters():
+            parameter.data = parameter.data.clone()
+        return stage
+
+    def _cut(self, chunks: Mapping[int, range] | None) -> Stage:
+        if chunks is None or self._is_one_block:
+            return Stage(self._module, dict.fromkeys(chunks or [0], self._module))
+        return self._blocks.cut(chunks)
+
+    def _split(self, stage: Stage, chunks: Mapping[int, range] | None, optimizers: Sequence[Any] = ()) -> Stage:
+        """Give the layers of a stage their memory, and let them compute the part of this rank."""
+        layers, samples, is_cut = self._layers, self._samples, stage.model is not self._module
+        if layers:
+            stage = replace(stage, classes=layers.classes)
+            if is_cut:
+                layers.keep(stage.model)
+            layers.place(optimizers)
+        else:
+            materialize(stage.model.parameters())
+        if samples and chunks and is_cut:
+            samples.keep(stage, chunks, self.names)
+        return replace(stage, chunks=samples.chunks, domain=samples.part) if samples else stage
+
+
+class LoopModule(UserModule):
+    """A module in the user's own loop, which has its optimizers already, and whose code will call it."""
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        example_inputs: Any,
+        placements: Mapping[str, LayerPlacement] | None,
+        optimizers: Sequence[torch.optim.Optimizer],
+        settings: Parallel,
+        seed: int,
+    ) -> None:
+        super().__init__(module, example_inputs, placements)
+        self._optimizers, self._settings, self._seed = optimizers, settings, seed
+
+    def _guarding(self, axes: ModelAxes) -> Mapping[str, Group]:
+        return {axis: axes.groups[axis] for axis in ("domain", "tensor")}
+
+    @cached_property
+    def _blocks(self) -> ModuleBlocks:
+        """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
+        module = self._module
+        replace_dropout(module, self._seed)
+        if lists_blocks(module):
+            return ModuleBlocks(module)
+        if not len(self._inputs):
+            raise ModelError(
+                f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
+                "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
+                "return [self.embedding, *self.layers, self.head]"
+            )
+        with standing_in(module):
+            return ForwardBlocks(module, self._inputs)
+
+    def check_blocks(self, *, same_bits: bool) -> None:
+        """Blocks that were found by a pass have been checked in it."""
+        given = [*tensors_in(self._inputs)]
+        if lists_blocks(self._module) and len(given) == 1:
+            with standing_in(self._module):
+                self._blocks.check(given[0], same_bits=same_bits)
+
+    def choose_cut(self, num_chunks: int) -> Sequence[range] | None:
+        """As `parallel.cut` says; for "auto", with about the same work in each chunk, estimated without a pass."""
+        if num_chunks == 1:
+            return None
+        blocks, cut = self._blocks, self._settings.cut
+        starts = cut_evenly(blocks.work, blocks.num_weights, num_chunks) if cut == "auto" else cut
+        return chunk_ranges(len(blocks.names), starts, num_chunks)
+
+    def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
+        """Also reduces the optimizers. In a pipeline, the model of the stage is a `TorchStage`."""
+        with standing_in(self._module):
+            if chunks is None:
+                return self._split(self._cut(None), None, self._optimizers)
+            stage = self._axes.ranks.each(lambda: self._checked_stage(chunks))
+            model = TorchStage(stage)
+            keep_own(self._optimizers, model)
+            stage = self._split(replace(stage, model=model), chunks, self._optimizers)
+            num_stages = self._axes.num_stages
+            model.prepare_backward(schedule_of(self._settings, num_stages, num_stages).splits_backward)
+        return stage
+
+    def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
+        """Raises ModelError before any rank changes its optimizers."""
+        stage = self._cut(chunks)
+        check_trained(stage, self.names, chunks)
+        if isinstance(self._blocks, ForwardBlocks):
+            self._blocks.try_out(stage.chunks, chunks)
+        elif next(tensors_in(self._inputs), None) is None:
+            for chunk in stage.chunks.values():
+                refuse_mixing(chunk, type(self._module).__name__)
+        return stage
+
+    def take_over(self) -> SharedLayers | None:
+        """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
+        if self._samples:
+            self._samples.take_over()
+        return self._samples or self._layers

@@ -1,0 +1,100 @@
+"""Creates the model of a job for its data, before ranks divide it."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+from hpctrain.collectives.group import Group
+from hpctrain.data.batch import Batch
+from hpctrain.data.open import OpenedData
+from hpctrain.errors import ModelError
+from hpctrain.job.settings import Job
+from hpctrain.layout.slabs import WHOLE
+from hpctrain.models.build import built_in_model, built_in_size, own_module
+from hpctrain.models.model_size import SizeCheck
+from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.divisible import Blocks
+from hpctrain.parallel.parallelize import split_model
+from hpctrain.train.engines.build_engine import EngineBuilder
+
+
+def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None) -> Blocks:
+    """The whole model. Its weights have no memory yet, except those of a user's own model that ranks will not divide.
+
+    `size_check`: gets the size of the model before it takes much memory.
+
+    Raises ModelError if model and data do not fit together.
+    """
+    settings, parallel, shape, num_outputs = job.model, job.parallel, data.train.sample_shape, data.train.num_outputs
+    sizes: dict[str, Any] = {
+        "input_shape": shape,
+        "num_outputs": num_outputs,
+        "seed": job.run.seed,
+        "dtype": job.training.dtype,
+    }
+    if settings.factory:
+        import torch
+
+        from hpctrain.parallel.torch_user_module import UserModule
+
+        deferred = (parallel.pipeline, parallel.tensor) != (1, 1)
+        module = own_module(settings, **sizes, deferred=deferred, size_check=size_check)
+        return UserModule(module, torch.tensor(first_samples(data, 2).inputs))
+    check_sequences(job, shape)
+    if size_check:
+        size_check.check(built_in_size(settings, shape, num_outputs))
+    xp: Any = None if settings.engine == "torch" else import_module(settings.engine)
+    splits_inputs = job.data.partition == "feature"
+    return built_in_model(
+        settings, xp, **sizes, sequence_parallel=parallel.sequence_parallel, splits_inputs=splits_inputs
+    )
+
+
+def open_blocks(
+    job: Job, data: OpenedData, axes: ModelAxes | None = None, size_check: SizeCheck | None = None
+) -> Blocks:
+    """For forecasts: the model of a process that plays a rank of `axes` alone; without them, the whole model."""
+    model = create_model(job, data, size_check)
+    return split_model(model, axes) if axes else model
+
+
+def engine_builder(job: Job, data: OpenedData, world: Group) -> EngineBuilder:
+    """For the model of this job."""
+    return EngineBuilder(
+        library=job.model.engine,
+        device=job.run.device,
+        optimizer=job.optimizer,
+        training=job.training,
+        loss="adversarial" if job.draws else job.loss,
+        seed=job.run.seed,
+        is_own=bool(job.model.factory),
+        samples=data.train,
+        world=world,
+    )
+
+
+def check_sequences(job: Job, sample_shape: tuple[int, ...]) -> None:
+    """Raise ModelError if a recurrent model would treat the numeric columns of a table as tokens."""
+    is_recurrent = job.model.kind in ("lstm", "rnn") and not job.model.factory
+    if is_recurrent and len(sample_shape) == 1 and not job.reads_text:
+        raise ModelError(
+            f"the {job.model.kind} reads sequences, but a sample of this data is a row of {sample_shape[0]} "
+            f"numbers: set data.shape to [positions, features], e.g. [{sample_shape[0]}, 1]"
+        )
+
+
+def first_samples(data: OpenedData, num_samples: int, blocks: Blocks | None = None) -> Batch:
+    """A batch of the first samples that this rank can read, repeated if there are too few; zeros if there are none.
+
+    It has only the features or rows that the first of `blocks` takes.
+    """
+    if blocks and blocks.domain != WHOLE:
+        data = data.part(blocks.domain)
+    held = data.train.held
+    ids = np.resize(np.arange(min(len(data.train), num_samples)) if held is None else held, num_samples)
+    if held is not None and not len(held):
+        return Batch(*data.train.read(held), held, num_samples, 0, 0).placeholder(num_samples)
+    return Batch(*data.train.read(ids), ids, num_samples, 0, 0)

@@ -1,0 +1,90 @@
+"""Opens the data of a job on all ranks, in the form that its model trains on."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+
+from hpctrain.collectives.group import Group
+from hpctrain.data.open import OpenedData, open_data
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import DataError, StoreUnavailableError
+from hpctrain.job.settings import Data, Training
+from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.train.free_memory import Room
+
+
+@dataclass(frozen=True)
+class JobData:
+    """The data of a job before they are opened.
+
+    Attributes:
+        settings, training: the sections of the settings.
+        loss, sees_images, draws: see the properties of `Job`.
+    """
+
+    settings: Data
+    training: Training
+    loss: str
+    sees_images: bool
+    draws: bool
+
+    def open(self, world: Group, mesh: Mesh, staged: StagedCopies, retries: Retries) -> OpenedData:
+        """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
+        at = mesh.coordinates(world.rank)
+        place = 0  # rank within a replica
+        for axis in ("pipeline", "tensor", "domain"):
+            place = place * mesh.axes[axis] + at[axis]
+        replicas = world.comm.split(place, at["data"] * mesh.axes["experts"] + at["experts"])
+        readers = RankGroup(replicas.rank, replicas.size, replicas.gather_objects)
+        everybody, room = RankGroup(world.rank, world.size, world.comm.gather_objects), Room.here(world.local_size)
+        try:
+            with retries.in_use():
+                data = everybody.each(lambda: self._open_staged(staged, readers, room))
+        except StoreUnavailableError as error:
+            error.is_everywhere = True
+            raise
+        replicas.close()
+        return data
+
+    def open_alone(self) -> OpenedData:
+        """As one process reads them."""
+        return self._as_learned(self._open(self.settings, RankGroup(0, 1, lambda value: [value]), Room.here(1)))
+
+    def _open_staged(self, staged: StagedCopies, ranks: RankGroup, room: Room) -> OpenedData:
+        """Messages name the original files."""
+        try:
+            data = self._as_learned(self._open(staged.data(self.settings), ranks, room))
+        except DataError as error:
+            raise DataError(staged.original(str(error))) from error
+        return replace(data, summary=staged.original(data.summary), report=tuple(map(staged.original, data.report)))
+
+    def _open(self, settings: Data, ranks: RankGroup, room: Room) -> OpenedData:
+        """For reproducible training each rank opens all alone, because means over ranks are rounded differently."""
+        open_as = partial(
+            open_data,
+            dtype=self.training.dtype,
+            loss=self.loss,
+            for_images=self.sees_images,
+            free_bytes=room.rank_bytes,
+        )
+        if not self.training.reproducible:
+            return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather)
+        everything = settings.model_copy(update={"partition": "batch"})
+        data = ranks.each(lambda: open_as(everything, rank=0, size=1, gather=lambda value: [value]))
+        for rank, summary in enumerate(ranks.gather(data.summary)):
+            if summary != data.summary:
+                raise DataError(
+                    f"all ranks must open the same data, but rank 0 has {data.summary}, and rank {rank} has {summary}"
+                )
+        return data
+
+    def _as_learned(self, data: OpenedData) -> OpenedData:
+        """An autoencoder uses only the inputs, a gan inputs and classes as one."""
+        if self.loss == "reconstruction":
+            return replace(data, train=data.train.to_reconstruct(), test=data.test and data.test.to_reconstruct())
+        if self.draws:
+            return replace(data, train=data.train.with_classes(), test=data.test and data.test.with_classes())
+        return data
