@@ -20,10 +20,9 @@ from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_o
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
-from hpctrain.parallel.step_hooks import StepHooks, record_phase
+from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.trainable import BackwardHooks, Notes, SharedLayers, one_or_more, refuse_pass
-from hpctrain.parallel.uneven import EvenSteps, JoinHooks
 from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
 

@@ -5,13 +5,14 @@ The record goes into the flight recorder, from which the stall watch reports ran
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.trainable import Bucket
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -113,3 +114,37 @@ def record_phase(name: str) -> Callable[[Callable[Concatenate[S, P], T]], Callab
         return cast(Callable[Concatenate[S, P], T], recorded)
 
     return decorate
+
+
+class JoinHooks(Protocol):
+    """Additional work in a step if some ranks may have no batch.
+
+    Attributes:
+        has_batch: whether this rank contributes its gradients, and the options of its optimizer.
+    """
+
+    has_batch: bool
+
+    def begin_average(self) -> None:
+        """Called before gradients are averaged over all ranks. All ranks."""
+
+    def correct(self, means: Iterable[Any]) -> None:
+        """Convert means over all workers to means over the workers that have a batch, in place."""
+
+    def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
+        """Called before a step of the optimizer; `read`: whose gradients may have been changed. All ranks."""
+
+
+class EvenSteps:
+    """Implements `JoinHooks`: a rank with an empty batch counts with a gradient of zero."""
+
+    has_batch = True
+
+    def begin_average(self) -> None:
+        """Does nothing."""
+
+    def correct(self, means: Iterable[Any]) -> None:
+        """Does nothing: all workers have a batch."""
+
+    def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
+        """Does nothing."""

@@ -25,10 +25,10 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.parallel.step import Step
+from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
 from hpctrain.parallel.trainable import SharedLayers
-from hpctrain.parallel.uneven import EvenSteps
 from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 import numpy as np
 
@@ -24,13 +24,11 @@ from hpctrain.comm.flight_log import NO_BATCH
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.optim.options import option_groups, set_option_groups
+from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.step_hooks import record_phase
 from hpctrain.parallel.trainable import Bucket
-
-if TYPE_CHECKING:
-    from hpctrain.parallel.distribution import Distribution
 
 
 @contextmanager
@@ -98,40 +96,6 @@ def refuse_what_is_not_even(plan: Plan) -> None:
         )
     if (num_passes := plan.num_passes) > 1:
         raise ModelError(f"{doing}a step has {num_passes} backward passes. Use accumulate_batches=1")
-
-
-class JoinHooks(Protocol):
-    """Additional work in a step if some ranks may have no batch.
-
-    Attributes:
-        has_batch: whether this rank contributes its gradients, and the options of its optimizer.
-    """
-
-    has_batch: bool
-
-    def begin_average(self) -> None:
-        """Called before gradients are averaged over all ranks. All ranks."""
-
-    def correct(self, means: Iterable[Any]) -> None:
-        """Convert means over all workers to means over the workers that have a batch, in place."""
-
-    def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
-        """Called before a step of the optimizer; `read`: whose gradients may have been changed. All ranks."""
-
-
-class EvenSteps:
-    """Implements `JoinHooks`: a rank with an empty batch counts with a gradient of zero."""
-
-    has_batch = True
-
-    def begin_average(self) -> None:
-        """Does nothing."""
-
-    def correct(self, means: Iterable[Any]) -> None:
-        """Does nothing: all workers have a batch."""
-
-    def begin_step(self, optimizer: Any, read: Sequence[Bucket]) -> None:
-        """Does nothing."""
 
 
 class UnevenSteps:
