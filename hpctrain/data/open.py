@@ -83,7 +83,7 @@ def open_data(
     rank: int,
     size: int,
     gather: Gather,
-    loss: str = "auto",
+    predicts: str = "auto",
     for_images: bool = False,
     free_bytes: float = math.inf,
 ) -> OpenedData:
@@ -92,15 +92,15 @@ def open_data(
     `dtype` is that of inputs and of regression targets. `gather` returns every rank's value, in rank order, on every
     rank; it is used to agree, and an error on one rank is raised on all.
 
-    `loss` is that of the job. With "mse" (or normalised targets) integer targets are values, otherwise labels of
-    classes; with "cross_entropy" real numbers that are all integers are labels too; with "reconstruction" targets are
-    not used. Raises DataError, or EnvironmentProblem for a missing package.
+    `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
+    of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
+    Raises DataError, or EnvironmentProblem for a missing package.
 
     Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
     """
     ranks, dtype = RankGroup(rank, size, gather), np.dtype(dtype)
-    of_classes = loss == "cross_entropy"
-    sources = _open(settings, ranks, for_images, loss)
+    of_classes = predicts == "classes"
+    sources = _open(settings, ranks, for_images, predicts)
     ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
     main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
     if tests:
@@ -109,10 +109,10 @@ def open_data(
         train_rows, test_rows = main.share.source.split(main.kept, settings.test_fraction, settings.split_seed)
     _check_shapes(parts)
     is_normalized = settings.normalize_targets == "standard"
-    targets = _targets(parts, dtype, loss == "mse" or is_normalized, ranks)
-    uses_targets = loss != "reconstruction"
+    targets = _targets(parts, dtype, predicts == "values" or is_normalized, ranks)
+    uses_targets = predicts != "inputs"
     num_samples = sum(len(part.kept) for part in parts)
-    describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, loss, is_normalized)
+    describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, predicts, is_normalized)
     notes = ranks.each(describe) if uses_targets else []
     if is_normalized and uses_targets:
         found = ranks.collect(lambda: target_moments(main.share, train_rows, targets))
@@ -129,30 +129,30 @@ def open_data(
     return OpenedData(train_set, test_set, summary, report, arrays, fingerprint(main.share, train_rows, prepare, ranks))
 
 
-def sample_shape(settings: Data, *, for_images: bool = False, loss: str = "auto") -> tuple[int, ...]:
+def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "auto") -> tuple[int, ...]:
     """The shape of one sample, from the beginnings of the files.
 
     Any process, alone; raises the same errors as `open_data`.
 
     Categories are searched in the complete files.
     """
-    source, *_ = _open(settings, RankGroup(0, 1, lambda value: [value]), for_images, loss)
+    source, *_ = _open(settings, RankGroup(0, 1, lambda value: [value]), for_images, predicts)
     return _shape(settings, source)
 
 
-def has_test_data(settings: Data, *, loss: str = "auto") -> bool:
+def has_test_data(settings: Data, *, predicts: str = "auto") -> bool:
     """Whether there is test data. Reads only file headers. Any process; raises the same errors as `open_data`."""
     if settings.test_path or settings.test_fraction:
         return True
-    return settings.test_split == "auto" and open_source(settings.source, _options(settings, loss)).has_test_data
+    return settings.test_split == "auto" and open_source(settings.source, _options(settings, predicts)).has_test_data
 
 
-def _options(settings: Data, loss: str) -> SourceOptions:
+def _options(settings: Data, predicts: str) -> SourceOptions:
     """The options of the source of training samples."""
-    if settings.labelled is False and (loss != "reconstruction" or settings.target):
+    if settings.labelled is False and (predicts != "inputs" or settings.target):
         reason = f'data.target is "{settings.target}"' if settings.target else "the model needs targets"
         raise DataError(f"data.labelled is false, but {reason}: omit it")
-    are_read = loss != "reconstruction" or settings.labelled is True
+    are_read = predicts != "inputs" or settings.labelled is True
     return SourceOptions(
         settings.path,
         features=tuple(settings.features),
@@ -171,9 +171,9 @@ def _options(settings: Data, loss: str) -> SourceOptions:
     )
 
 
-def _open(settings: Data, ranks: RankGroup, for_images: bool, loss: str) -> list[Source]:
+def _open(settings: Data, ranks: RankGroup, for_images: bool, predicts: str) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
-    options = _options(settings, loss)
+    options = _options(settings, predicts)
     sources = [ranks.each(lambda: open_source(settings.source, options))]
     categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):

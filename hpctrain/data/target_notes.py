@@ -29,11 +29,11 @@ _WITH_UNIT = re.compile(r"[<>~≈]?\s*[-+\N{MINUS SIGN}]?[0-9][0-9.,]*\s*[^0-9]+
 
 
 def notes_on_targets(
-    share: Share, train_rows: Indices, num_samples: int, targets: Targets, loss: str, is_normalized: bool
+    share: Share, train_rows: Indices, num_samples: int, targets: Targets, predicts: str, is_normalized: bool
 ) -> list[str]:
     """Notes on the classes of all `num_samples` training and test samples, or on the first values of this rank."""
     if targets.classes is None:
-        notes = _on_values(share, train_rows, targets, loss, is_normalized)
+        notes = _on_values(share, train_rows, targets, predicts, is_normalized)
     elif targets.outputs == 1:
         notes = [f'all targets are "{targets.classes[0]}": there is nothing to learn']
     elif targets.classes.dtype.kind == "U":
@@ -76,20 +76,20 @@ def _on_words(words: list[str], num_samples: int) -> list[str]:
     return notes
 
 
-def _on_values(share: Share, train_rows: Indices, targets: Targets, loss: str, is_normalized: bool) -> list[str]:
+def _on_values(share: Share, train_rows: Indices, targets: Targets, predicts: str, is_normalized: bool) -> list[str]:
     num_checked = max(1, min(FIRST_TARGETS, _MOST_VALUES // max(targets.outputs, 1)))
     first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:num_checked]
     values = replace(targets, dtype=np.dtype(np.float64)).encode(share.read_targets(first))
     distinct = np.unique(values)
     notes = []
     is_few = targets.outputs == 1 and 1 < len(distinct) <= FEW_VALUES < len(values)
-    if loss == "auto" and is_few and not (distinct % 1).any():
+    if predicts == "auto" and is_few and not (distinct % 1).any():
         listed = ", ".join(f"{value:g}" for value in distinct)
         notes.append(f"targets are real numbers ({listed}); for classes set training.loss=cross_entropy")
     is_one_hot = (
         targets.outputs > 1 and len(values) > 0 and np.isin(values, (0, 1)).all() and (values.sum(1) == 1).all()
     )
-    if loss == "auto" and is_one_hot:
+    if predicts == "auto" and is_one_hot:
         notes.append(
             f"each target is a single 1 among {targets.outputs} numbers, used as values; if these are classes "
             "(one-hot), save their numbers: targets.argmax(1)"

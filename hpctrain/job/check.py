@@ -50,7 +50,7 @@ def _data(job: Job) -> Iterator[Problem]:
             yield Problem((name, "data.source"), text)
         elif path and not is_url(path) and not _exists(path):
             yield Problem((name,), f'{name} is "{path}", but there is no such file or folder (in {Path.cwd()})')
-    predicts_no_values = job.reconstructs or job.draws or job.training.loss == "cross_entropy" or job.reads_text
+    predicts_no_values = job.predicts in ("classes", "inputs") or job.draws or job.reads_text
     if data.normalize_targets != "none" and predicts_no_values:
         text = f'data.normalize_targets is "{data.normalize_targets}", but this job predicts no values: omit it'
         yield Problem(("data.normalize_targets", "training.loss", "model.kind"), text)
@@ -95,7 +95,7 @@ def _built_in(job: Job) -> Iterator[Problem]:
     if model.kind in ("lstm", "rnn") and not model.hidden:
         text = f"model.hidden is [], but an {model.kind} needs at least one layer: give its width"
         yield Problem(("model.hidden", "model.kind"), text)
-    if job.reads_text and job.training.loss in ("mse", "reconstruction"):
+    if job.reads_text and job.training.loss != "auto" and job.predicts != "classes":
         text = (
             f'training.loss is "{job.training.loss}", but a model of text predicts the next byte: use "cross_entropy"'
         )

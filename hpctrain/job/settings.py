@@ -20,7 +20,7 @@ from hpctrain.job.sections.parallel import Parallel
 from hpctrain.job.sections.run import Run
 from hpctrain.job.sections.schedule import Schedule
 from hpctrain.job.sections.section import Section
-from hpctrain.job.sections.training import Training
+from hpctrain.job.sections.training import LOSSES, Training
 
 # Other subpackages import all sections from here, independent of the files in which they are defined.
 __all__ = ["Checkpoint", "Comm", "Data", "Job", "Model", "Optimizer", "Parallel", "Run", "Schedule", "Training"]
@@ -51,12 +51,17 @@ class Job(Section):
     def reconstructs(self) -> bool:
         """Whether the model predicts its own inputs."""
         is_autoencoder = self.model.kind == "autoencoder" and not self.model.factory
-        return self.training.loss == "reconstruction" or (is_autoencoder and self.training.loss == "auto")
+        return is_autoencoder if self.training.loss == "auto" else LOSSES[self.training.loss].targets == "inputs"
 
     @property
     def loss(self) -> str:
         """`training.loss`, or "reconstruction" if the model requires it."""
-        return "reconstruction" if self.reconstructs else self.training.loss
+        return "reconstruction" if self.reconstructs and self.training.loss == "auto" else self.training.loss
+
+    @property
+    def predicts(self) -> str:
+        """What the loss compares outputs with: "classes", "values" or "inputs"; "auto" if the data decide."""
+        return "auto" if self.loss == "auto" else LOSSES[self.loss].targets
 
     @property
     def draws(self) -> bool:

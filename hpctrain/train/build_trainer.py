@@ -72,7 +72,7 @@ def build_trainer(
     # The data.
     expect_delay = world.watchdog.recorder.expect_delay
     retries = Retries(job.data.retries, job.data.timeout_seconds, lambda: bool(stop), expect_delay)
-    source = JobData(job.data, job.training, job.loss, job.sees_images, job.draws)
+    source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws)
     data = source.open(group, mesh, staged, retries)
     _check_balance(job.parallel, data.train)
     world.startup.end("data")

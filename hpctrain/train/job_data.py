@@ -22,12 +22,12 @@ class JobData:
 
     Attributes:
         settings, training: the sections of the settings.
-        loss, sees_images, draws: see the properties of `Job`.
+        predicts, sees_images, draws: see the properties of `Job`.
     """
 
     settings: Data
     training: Training
-    loss: str
+    predicts: str
     sees_images: bool
     draws: bool
 
@@ -66,7 +66,7 @@ class JobData:
         open_as = partial(
             open_data,
             dtype=self.training.dtype,
-            loss=self.loss,
+            predicts=self.predicts,
             for_images=self.sees_images,
             free_bytes=room.rank_bytes,
         )
@@ -83,7 +83,7 @@ class JobData:
 
     def _as_learned(self, data: OpenedData) -> OpenedData:
         """An autoencoder uses only the inputs, a gan inputs and classes as one."""
-        if self.loss == "reconstruction":
+        if self.predicts == "inputs":
             return replace(data, train=data.train.to_reconstruct(), test=data.test and data.test.to_reconstruct())
         if self.draws:
             return replace(data, train=data.train.with_classes(), test=data.test and data.test.with_classes())

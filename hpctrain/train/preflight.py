@@ -28,7 +28,7 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
         check_schedule(job.parallel, stages, micro_batches_of(job.parallel, stages))
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
-    shape = sample_shape(job.data, for_images=job.sees_images, loss=job.loss)
+    shape = sample_shape(job.data, for_images=job.sees_images, predicts=job.predicts)
     check_sequences(job, shape)
     if not job.model.factory:
         degrees = {axis: mesh.axes[axis] for axis in ("tensor", "domain", "experts")}

@@ -204,7 +204,7 @@ def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> 
             rank=0,
             size=1,
             gather=lambda value: [value],
-            loss=job.loss,
+            predicts=job.predicts,
             for_images=job.sees_images,
         )
         if len(data.train) != checkpoint.state.get("samples"):

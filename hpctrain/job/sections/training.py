@@ -28,6 +28,7 @@ LOSSES: Mapping[str, LossFacts] = {
     "mse": LossFacts("values"),
     "reconstruction": LossFacts("inputs", ("reconstruction_error",)),
 }
+"""All values of `training.loss` are here."""
 
 
 class Training(Section):

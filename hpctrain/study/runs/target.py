@@ -41,7 +41,7 @@ class Target:
         """Raises InputError if the job never measures the metric."""
         if self.metric not in (names := metrics_of(job)):
             raise InputError(f"--target {self.metric}: this job does not have this metric; available: {listed(names)}")
-        if not has_test_data(job.data, loss=job.loss):
+        if not has_test_data(job.data, predicts=job.predicts):
             raise InputError(f"--target {self.metric}: the job has no test data (data.test_fraction is 0)")
         if not job.training.evaluate_every:
             raise InputError(

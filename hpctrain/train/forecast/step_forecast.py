@@ -166,7 +166,7 @@ def open_alone(job: Job) -> tuple[Group, OpenedData]:
     Imports the library that the job computes with.
     """
     import_library(job.model.engine)
-    return Group(Solo()), JobData(job.data, job.training, job.loss, job.sees_images, job.draws).open_alone()
+    return Group(Solo()), JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
 
 
 def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:

@@ -161,7 +161,7 @@ def test_labels_stored_as_real_numbers(run_ranks: Open, open_one: Open, tmp_path
     assert said.endswith("targets are real numbers (0, 1); for classes set training.loss=cross_entropy")
 
     def work(rank: int, gather: Any) -> Any:
-        return open_data(settings, dtype="float32", rank=rank, size=3, gather=gather, loss="cross_entropy")
+        return open_data(settings, dtype="float32", rank=rank, size=3, gather=gather, predicts="classes")
 
     for opened in run_ranks(3, work):
         assert opened.train.class_names == ("0", "1")
@@ -176,7 +176,7 @@ def test_codes_that_look_like_real_numbers_are_labels_where_classes_are_asked_fo
     settings = Data(source="csv", path=str(tmp_path / "a.csv"), test_fraction=0)
 
     def work(rank: int, gather: Any) -> Any:
-        return open_data(settings, dtype="float32", rank=rank, size=2, gather=gather, loss="cross_entropy")
+        return open_data(settings, dtype="float32", rank=rank, size=2, gather=gather, predicts="classes")
 
     for opened in run_ranks(2, work):
         assert opened.train.class_names == tuple(sorted(["2e1", others]))

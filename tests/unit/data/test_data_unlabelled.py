@@ -44,9 +44,9 @@ def write(kind: str, folder: Path, columns: dict[str, Any]) -> dict[str, str]:
 
 def opened(**settings: Any) -> OpenedData:
     data = Data(**{"normalize": "none", "test_fraction": 0.0, **settings})
-    found = open_data(data, dtype="float64", rank=0, size=1, gather=lambda value: [value], loss="reconstruction")
-    assert sample_shape(data, loss="reconstruction") == found.train.sample_shape
-    assert has_test_data(data, loss="reconstruction") == (found.test is not None)
+    found = open_data(data, dtype="float64", rank=0, size=1, gather=lambda value: [value], predicts="inputs")
+    assert sample_shape(data, predicts="inputs") == found.train.sample_shape
+    assert has_test_data(data, predicts="inputs") == (found.test is not None)
     return found
 
 

@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+from typing import get_args
+
 import pytest
 
 from hpctrain.job.load import load_job
 from hpctrain.job.metrics import METRICS, metrics_of
+from hpctrain.job.sections import training
+from hpctrain.nn import torch_loss
 from hpctrain.nn.loss import LOSSES
 
 
@@ -18,6 +22,14 @@ from hpctrain.nn.loss import LOSSES
 )
 def test_a_job_has_the_metrics_of_its_loss(setting: str, loss: str) -> None:
     assert {*metrics_of(load_job(None, [setting]))} == {*LOSSES[loss].metrics}
+
+
+def test_the_setting_and_both_libraries_have_the_same_losses() -> None:
+    known = {name: ("loss", *facts.metrics) for name, facts in training.LOSSES.items()}
+    for losses in (LOSSES, torch_loss.LOSSES):
+        assert {name: loss.metrics for name, loss in losses.items()} == known
+    assert {*get_args(training.Training.model_fields["loss"].annotation)} == {"auto", *known} - {"adversarial"}
+    assert {metric for metrics in known.values() for metric in metrics} <= {*METRICS}
 
 
 def test_text_has_a_perplexity_unless_labels_are_smoothed() -> None:
