@@ -187,6 +187,8 @@ class UserModule:
     def _cut(self, chunks: Mapping[int, range] | None) -> Stage:
         if chunks is None or self._is_one_block:
             return Stage(self._module, dict.fromkeys(chunks or [0], self._module))
+        if self._samples:
+            self._samples.check_cut(chunks, self.names)
         return self._blocks.cut(chunks)
 
     def _split(self, stage: Stage, chunks: Mapping[int, range] | None, optimizers: Sequence[Any] = ()) -> Stage:

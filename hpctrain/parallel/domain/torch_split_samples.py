@@ -136,20 +136,21 @@ class SplitSamples:
             outputs = call_with(self.model, own)
         return self._own_samples(outputs, len(next(tensors_in(inputs))))
 
-    def keep(self, stage: Stage, chunks: Mapping[int, range], names: Sequence[str]) -> None:
-        """Restrict this to the stage on this rank, whose `chunks` are ranges of the blocks with these `names`.
-
-        Raises ModelError if a chunk cannot know the dim of its rows.
-        """
-        computing = {}
-        for number, blocks in chunks.items():
-            name, is_first, is_last = names[blocks.start], blocks.start == 0, blocks.stop == len(names)
-            dim, *others = [None] if is_first else self.layout.layer_dims[name]
-            if others:
+    def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
+        """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""
+        for name in (names[blocks.start] for blocks in chunks.values() if blocks.start):
+            if len(self.layout.layer_dims[name]) != 1:
                 raise ModelError(
                     f'domain={self.axis.size}: a stage begins with "{name}", which the model calls for activations of '
                     "different kinds: use a separate layer for each call, or another parallel.cut"
                 )
+
+    def keep(self, stage: Stage, chunks: Mapping[int, range], names: Sequence[str]) -> None:
+        """Restrict this to the stage on this rank. After `check_cut`."""
+        computing = {}
+        for number, blocks in chunks.items():
+            is_first, is_last = blocks.start == 0, blocks.stop == len(names)
+            (dim,) = {None} if is_first else self.layout.layer_dims[names[blocks.start]]
             chunk = stage.chunks[number]
             computing[number] = partial(self._compute_chunk, chunk, dim, is_first=is_first, is_last=is_last)
         self.model, self.chunks = stage.model, computing

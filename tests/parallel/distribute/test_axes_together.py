@@ -20,6 +20,7 @@ from hpctrain.parallel.registry import distribution_of
 TOKENS, CLIP_NORM = 7, 0.05
 BATCHES = ((5, 20), (1, 24), (3, 20))
 """Numbers of samples and of rows. With one sample, some ranks get no outputs."""
+summed = partial(hpctrain.cross_entropy, reduction="sum")
 
 
 class UNet(nn.Module):
@@ -97,7 +98,7 @@ class Case:
     placements: dict[str, Any]
     inputs: Callable[[int, int], torch.Tensor]
     targets: Callable[[int, int], torch.Tensor] = lambda number, _: torch.arange(number) % TOKENS
-    loss: Callable[..., torch.Tensor] = partial(hpctrain.cross_entropy, reduction="sum")
+    loss: Callable[..., torch.Tensor] = summed
 
 
 CASES = {
@@ -273,5 +274,7 @@ def test_a_stage_cannot_begin_with_a_layer_for_rows_and_whole_samples(group: Gro
     tanh = nn.Tanh()
     model = nn.Sequential(nn.Conv2d(2, 1, 1), tanh, nn.Flatten(), nn.Linear(160, 3), tanh).double()
     settings: dict[str, Any] = {"domain": 2, "pipeline": 2, "cut": [1], "example_inputs": (images(2, 20),)}
+    optimizer = torch.optim.SGD(model.parameters())
     with pytest.raises(hpctrain.ModelError, match='a stage begins with "1", which the model calls for activations of'):
-        hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, **settings)
+        hpctrain.distribute(model, optimizer, group=group, **settings)
+    assert len(optimizer.param_groups[0]["params"]) == 4

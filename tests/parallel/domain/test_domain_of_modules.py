@@ -347,14 +347,6 @@ def test_ways_of_use_that_would_go_wrong(group: Group) -> None:
     assert model(images()).requires_grad
 
 
-@pytest.mark.mpi(min_size=4)
-@pytest.mark.parametrize("axis", ["pipeline", "tensor"])
-def test_no_other_axis_divides_the_same_model(group: Group, axis: str) -> None:
-    options: dict[str, Any] = {"domain": 2, axis: group.size // 2, "example_inputs": (images(2),)}
-    with pytest.raises(hpctrain.SettingsError, match=rf"{axis}=\d+ cannot be combined in your own loop: use one"):
-        hpctrain.distribute(*make("unet"), group=group, **options)
-
-
 class Spread(nn.Module):
     """Gives, or keeps, what no gradient depends on."""
 

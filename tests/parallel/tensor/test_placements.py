@@ -404,9 +404,6 @@ def test_stages_share_out_their_layers(group: Group, schedule: str) -> None:
     for shared in ({}, {"tensor": 2, "placements": PLACEMENTS, "example_inputs": (samples(9)[0][:2],)}):
         stages = {"pipeline": 2, "micro_batches": 4, "schedule": schedule, "clip_norm": 0.1}
         model, optimizer = make()
-        if shared and schedule == "zero_bubble":
-            with pytest.raises(SettingsError, match="precision=bf16_mixed can only be combined in job files"):
-                hpctrain.distribute(model, optimizer, group=group, precision="bf16_mixed", **stages, **shared)
         model, optimizer = hpctrain.distribute(model, optimizer, group=group, **stages, **shared)
         number, count = hpctrain.replica(model)
         losses = []

@@ -309,6 +309,39 @@ def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, re
         np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
 
 
+def of_images(num_outputs: int) -> Any:
+    """A model for the digits. One convolution is so large that accumulation would compute its gradients itself."""
+    from torch import nn
+
+    from hpctrain import classes, column, row, split
+
+    first = [nn.Conv2d(1, 96, 3, padding=1), nn.GroupNorm(2, 96), nn.Dropout(0.2), nn.Conv2d(96, 80, 3, padding=1)]
+    model = nn.Sequential(
+        *first, nn.Tanh(), nn.AvgPool2d(4), nn.Flatten(), nn.Dropout(0.2), nn.Linear(320, num_outputs)
+    )
+    model.tensor_placements = lambda: {"0": column(), "1": split(), "3": row(), "8": classes()}  # type: ignore[assignment]
+    return model
+
+
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.parametrize("setting", ["training.accumulate=2", "parallel.tensor=2", "parallel.pipeline=2"])
+def test_ranks_split_the_images_of_a_model_of_ones_own(
+    world: World, repository: Path, tmp_path: Path, setting: str
+) -> None:
+    """Losses, evaluations and weights are those of one process."""
+    job = ["model.engine=torch", "model.factory=test_trainer:of_images", "training.dtype=float64"]
+    job += ["training.max_steps=2", "training.batch_size=5", "training.clip_norm=0.5", "data.test_fraction=0.01"]
+    alone = replace(world, group=world.group.alone())
+    serial, _ = run(alone, repository, tmp_path, *job)
+    expected = SavedState.of(alone.group, serial.distribution).values
+    trainer, _ = run(world, repository, tmp_path, *job, "parallel.domain=2", setting)
+    assert trainer.final == pytest.approx(serial.final, rel=1e-11)
+    found = SavedState.of(world.group, trainer.distribution).values
+    assert found.keys() == expected.keys()
+    for name, weights in found.items():
+        np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
+
+
 @pytest.mark.parametrize(
     "settings",
     [
