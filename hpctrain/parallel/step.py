@@ -21,7 +21,7 @@ Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
 """Yields the instructions of a schedule, each of which is executed before the next one is taken."""
 
 
-class Step:
+class StepPasses:
     """This rank's passes for one global batch. All ranks that step together create one, and make the same call."""
 
     def __init__(self, model: Chunks, plan: Plan, batch: Batch, num_micro_batches: int | None = None) -> None:

@@ -24,7 +24,7 @@ from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import distribution_of
 from hpctrain.parallel.same_samples import check_same_samples
-from hpctrain.parallel.step import Step
+from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
@@ -71,7 +71,7 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
     has_first_sample = len(batch) > 0 and batch.ids[0] == 0 and plan.axes["domain"].rank == 0
-    step = Step(chunks, plan, batch)
+    step = StepPasses(chunks, plan, batch)
     plan.messages.begin(kind)
     failure: Exception | None = None
     try:

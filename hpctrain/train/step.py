@@ -15,7 +15,7 @@ from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.step import MetricSums, Step
+from hpctrain.parallel.step import MetricSums, StepPasses
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import AgreedVotes, Votes, agree
@@ -40,7 +40,7 @@ def train_step(
     with timer.section("compute"):
         put_buffers_back = engine.keep_buffers()
         engine.zero_grad()
-        step = Step(engine, plan, batch)
+        step = StepPasses(engine, plan, batch)
         step.compute_gradients(distribution, timer.passes.timed)
         sums = step.sums()
     with timer.section("optimizer"):
@@ -56,9 +56,9 @@ def train_step(
     return agreed
 
 
-def _evaluate(engine: Engine, plan: Plan, batch: Batch, num_micro_batches: int = 1) -> Step:
+def _evaluate(engine: Engine, plan: Plan, batch: Batch, num_micro_batches: int = 1) -> StepPasses:
     """Compute a batch without training. All ranks of a replica."""
-    step = Step(engine, plan, batch, num_micro_batches)
+    step = StepPasses(engine, plan, batch, num_micro_batches)
     with engine.evaluating():
         step.evaluate()
     return step
