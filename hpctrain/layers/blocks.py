@@ -56,6 +56,7 @@ class LayerBlocks:
         splits_inputs: bool = False,
     ) -> None:
         self._own, self._builder, self._draw = SplitModel(layers, input_shape), builder, draw
+        self._whole = NnBuilder(_SHAPES_ONLY, "float32", 0, layers, (DomainAxis(), TensorAxis(), ExpertAxis()))
         self._sequence_parallel, self._splits_inputs = sequence_parallel, splits_inputs
         self._axes: Axes = DomainAxis(), TensorAxis(), ExpertAxis()
         self.notes: Sequence[str] = ()
@@ -122,8 +123,21 @@ class LayerBlocks:
         """This rank's parts of the initial weights. One whole parameter is in memory at a time."""
         parts = self.parts
         whole = {name: whole_shape(parts[name]) if name in parts else shape for name, shape in shapes.items()}
+        for name, shape in whole.items():
+            self._check_parameter(name, shape)
         for name, array in self._draw(whole):
             yield name, read_part(array.__getitem__, parts[name]) if name in parts else array
+
+    def _check_parameter(self, name: str, shape: Shape) -> None:
+        """A split parameter without its `parts` would be initialised, clipped and saved as if it were whole."""
+        block, _, inner = name.partition(".")
+        parameter = dict(self._whole.block(int(block)).named_parameters()).get(inner)
+        if parameter is None or parameter.value.shape != shape:
+            raise ModelError(
+                f'{self._own.layers[int(block)].kind} has "{name}" with the whole shape {shape}, but the unsplit layer '
+                f"for NumPy has {parameter.value.shape if parameter else 'no such parameter'}: both engines need the "
+                "same parameters, and `parts` of the record must list each one that is split"
+            )
 
 
 def count_weights(layers: Sequence[LayerSpec], axes: Axes) -> Iterator[dict[Parameter, int]]:

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
+import numpy as np
 import pytest
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.layers.builder import NnBuilder, TorchBuilder
 from hpctrain.layers.conv import ConvSpec
 from hpctrain.layers.embedding import EmbeddingSpec
 from hpctrain.layers.linear import LinearSpec
 from hpctrain.layers.spec import LayerSpec
 from hpctrain.layers.split import SplitModel
+from hpctrain.layout.parts import Parts
+from hpctrain.models.initial_weights import initial_weights
 from hpctrain.nn.activation import Tanh
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.axes import ModelAxes
 
 
 class OnlyNnSpec(LayerSpec):
@@ -61,3 +67,16 @@ def test_a_convolution_stays_whole_before_a_layer_without_a_rule() -> None:
 def test_a_whole_linear_layer_cannot_take_some_positions() -> None:
     with pytest.raises(ModelError, match="linear has fewer outputs than ranks"):
         SplitModel([EmbeddingSpec(5, 4), LinearSpec(4, 1)], (4,)).split_layers(TensorAxis(0, 2, positions=4))
+
+
+class NoPartsSpec(LinearSpec):
+    def parts(self) -> dict[str, Parts]:
+        return {}
+
+
+@pytest.mark.parametrize("builder", [partial(NnBuilder, np, "float32", 0), partial(TorchBuilder, "float32", 0)])
+def test_a_split_parameter_without_its_parts_is_refused(builder: NewBuilder) -> None:
+    blocks = LayerBlocks([NoPartsSpec(3, 4), LinearSpec(4, 2)], (3,), builder, partial(initial_weights, seed=0))
+    blocks.split_layers(ModelAxes(tensor=TensorAxis(0, 2)))
+    with pytest.raises(ModelError, match=r'no_parts has "0.weight" with the whole shape \(2, 3\), but .* \(4, 3\)'):
+        blocks.build()
