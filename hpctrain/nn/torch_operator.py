@@ -40,5 +40,5 @@ def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     if operator == Operator():
         return x
     if has_torch_function_unary(x):
-        return handle_torch_function(apply_operator, (x,), operator, x)  # type: ignore[no-any-return]
+        return handle_torch_function(apply_operator, (x,), operator, x)
     return _Operated.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]

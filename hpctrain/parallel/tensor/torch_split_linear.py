@@ -122,7 +122,7 @@ class SplitLinear(torch.nn.Linear):
 def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:
     """`_Product` as one function for a `TorchFunctionMode`: the domain axis treats it like torch's `linear`."""
     if has_torch_function_unary(x):
-        return handle_torch_function(split_linear, (x,), x, weight, before)  # type: ignore[no-any-return]
+        return handle_torch_function(split_linear, (x,), x, weight, before)
     return _Product.apply(x, weight, before)  # type: ignore[no-any-return,no-untyped-call]
 
 
