@@ -269,7 +269,8 @@ def batch_norm(
         for running, its, factor in zip((running_mean, running_var), found, (1, number / (number - 1)), strict=False):
             if running is not None:
                 running.lerp_((its.flatten() * factor).to(running.dtype), momentum)
-    return ranks.mark(_affine(normal, weight, bias), rows)
+    scaled = _affine(normal, weight, bias)  # mixed precision keeps these weights in 32 bits, but not the next layer's
+    return ranks.mark(scaled if torch.is_autocast_enabled(input.device.type) else scaled.to(input.dtype), rows)
 
 
 def linear(

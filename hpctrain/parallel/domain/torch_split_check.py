@@ -77,9 +77,10 @@ def checked_split(
     with standing_in(model):
         copy = ranks.each(layers.placed_copy) if layers else None
         tried = copy.model if copy else model
-        layout = ranks.each(lambda: _find_layout(tried, inputs, copy))
-        if ranks.size >= axis.size:
-            _check(SplitSamples(tried, layout, axis, copy), inputs, ranks)
+        with in_64_bits(tried):
+            layout = ranks.each(lambda: _find_layout(tried, widened(inputs), copy))
+            if ranks.size >= axis.size:
+                _check(SplitSamples(tried, layout, axis, copy), widened(inputs), ranks)
     return SplitSamples(model, layout, axis, layers, groups)
 
 
@@ -149,8 +150,7 @@ def _check(split: SplitSamples, inputs: Any, ranks: RankGroup) -> None:
     """Raise ModelError, on all of `ranks`, if rows give other results than whole samples."""
     model, axis, number = split.model, split.axis, len(next(tensors_in(inputs)))
     own = split.part.samples(number)
-    with in_64_bits(model), in_general_position(model):
-        inputs = widened(inputs)
+    with in_general_position(model):
 
         def keep(_: str, gradient: torch.Tensor) -> torch.Tensor:
             return condensed(gradient)

@@ -101,18 +101,20 @@ class PlacedLayers:
         self._found = PlacementFindings()
         self._dropouts: dict[str, Cuts] = {}
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
-        for name, its in self.placements.items():
-            self._check(name, its)
-        self._shared = self._names_of_shared()
-        for name in self._shared:
+        for name, placement in self.placements.items():
+            self._check(name, placement)
+        self._tied = self._names_of_tied()
+        for name in self._tied:
             del self.parts[name]
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
-        self._tensors = {its: named[its] for its in self.parts}
+        self._tensors = {name: named[name] for name in self.parts}
 
     def _place_embeddings(self) -> None:
         """An embedding that shares its weights with a divided last layer is divided in the same way, by tokens."""
         heads = {
-            getattr(self._layers[name], "weight", None) for name, its in self.placements.items() if type(its) is Column
+            getattr(self._layers[name], "weight", None)
+            for name, placed in self.placements.items()
+            if type(placed) is Column
         }
         for name, layer in self._layers.items():
             if type(layer) is torch.nn.Embedding and layer.weight in heads:
@@ -128,7 +130,7 @@ class PlacedLayers:
             for attribute in placement.attributes:
                 number = getattr(layer, attribute, None)
                 if not isinstance(number, int):
-                    numbers = [its for its, value in vars(layer).items() if type(value) is int]
+                    numbers = [key for key, value in vars(layer).items() if type(value) is int]
                     raise ModelError(
                         f'placements: "{name}" has no number "{attribute}" to divide; it has '
                         f"{', '.join(numbers) or 'none'}"
@@ -160,9 +162,9 @@ class PlacedLayers:
                     "groups, and embeddings without max_norm and scale_grad_by_freq"
                 )
             self._matrices[name] = matrix
-            its = parts_of_linear(name, placement, matrix.inputs, matrix.outputs, size, self.axis.rank)
+            own_parts = parts_of_linear(name, placement, matrix.inputs, matrix.outputs, size, self.axis.rank)
             gathers = getattr(placement, "gather", False)
-            for own, parts in parameter_parts(*its, gathers).items():
+            for own, parts in parameter_parts(*own_parts, gathers).items():
                 if getattr(layer, own, None) is not None:
                     self.parts[f"{name}.{own}"] = parts[::-1] if matrix.is_transposed else parts
             self.parts[f"{name}.weight"] += tuple(map(Part.whole, matrix.kernel_size))
@@ -182,7 +184,7 @@ class PlacedLayers:
         assert isinstance(placement, (Column, Row))
         return parts_of_linear(name, placement, matrix.inputs, matrix.outputs, self.axis.size, self.axis.rank)
 
-    def _names_of_shared(self) -> Sequence[str]:
+    def _names_of_tied(self) -> Sequence[str]:
         """Further names of parameters that several layers share, and of which each uses the same part.
 
         An example are the vectors of some tokens, in an embedding with `row()` and a head with `classes()`.
@@ -215,8 +217,8 @@ class PlacedLayers:
         """
         for name, tensor in self._tensors.items():
             materialize([tensor])
-            for its in _alike(tensor, optimizers):
-                its.data = _part_of(its.data, self.parts[name])
+            for array in _alike(tensor, optimizers):
+                array.data = _part_of(array.data, self.parts[name])
             tensor.grad = None
         materialize(self.model.parameters())
         self._arrange()
@@ -244,9 +246,9 @@ class PlacedLayers:
 
     def check_stages(self) -> None:
         """Raise ModelError if stages of the module cannot be divided."""
-        if self._shared:
+        if self._tied:
             raise ModelError(
-                f'placements: "{self._shared[0]}" is also used by another layer, which may be in another stage: '
+                f'placements: "{self._tied[0]}" is also used by another layer, which may be in another stage: '
                 "omit both, or use pipeline=1"
             )
 
@@ -254,22 +256,22 @@ class PlacedLayers:
         """Restrict this to the stage of the module on this rank, whose layers keep their names. Before `place`."""
         here = dict(stage.named_modules())
         self.model = stage
-        self._layers = {name: its for name, its in self._layers.items() if here.get(name) is its}
-        self.placements = {name: its for name, its in self.placements.items() if name in self._layers}
-        self._dropouts = {name: its for name, its in self._dropouts.items() if name in here}
+        self._layers = {name: layer for name, layer in self._layers.items() if here.get(name) is layer}
+        self.placements = {name: placement for name, placement in self.placements.items() if name in self._layers}
+        self._dropouts = {name: cuts for name, cuts in self._dropouts.items() if name in here}
         self._layers |= {name: here[name] for name in self._dropouts}  # dropout keyed by sample instead of torch's own
         named = {**dict(stage.named_parameters()), **dict(stage.named_buffers())}
         own = {*named.values()}
-        self._partial = [its for its in self._partial if its in own]
-        self._tensors = {name: its for name, its in self._tensors.items() if name in named}
+        self._partial = [parameter for parameter in self._partial if parameter in own]
+        self._tensors = {name: tensor for name, tensor in self._tensors.items() if name in named}
         self.parts = {name: self.parts[name] for name in self._tensors}
 
     def restore(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
         """Restore the whole module. All ranks of the axis."""
         self._disarrange()
         for name, tensor in self._tensors.items():
-            for its in _alike(tensor, optimizers):
-                its.data = self._gather(its.data, self.parts[name])
+            for array in _alike(tensor, optimizers):
+                array.data = self._gather(array.data, self.parts[name])
 
     @contextmanager
     def whole(self) -> Iterator[None]:
@@ -309,7 +311,7 @@ class PlacedLayers:
                     classes = SplitClasses(self.axis, outputs.ranges[0], outputs.length)
                     self._undo.append(layer.register_forward_hook(partial(_as_logits, classes)).remove)
         for name, layer in self._layers.items():
-            has_parts = any(its.startswith(f"{name}.") for its in self.placements)
+            has_parts = any(placed.startswith(f"{name}.") for placed in self.placements)
             if has_parts and isinstance(layer, torch.nn.TransformerEncoderLayer):
                 self._undo.append(_compute_padded(layer))
         for name, cuts in self._dropouts.items():
@@ -357,10 +359,10 @@ class PlacedLayers:
 
 def copy_structure(model: torch.nn.Module) -> torch.nn.Module:
     """A separate module whose parameters use the same memory."""
-    memo: dict[int, Any] = {id(its): torch.nn.Parameter(its.detach(), its.requires_grad) for its in model.parameters()}
+    memo: dict[int, Any] = {id(p): torch.nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
     for module in model.modules():  # computed tensors that layers keep cannot be copied with their graph
-        made = (its for its in vars(module).values() if isinstance(its, torch.Tensor) and its.grad_fn)
-        memo |= {id(its): its.detach().clone() for its in made}
+        made = (x for x in vars(module).values() if isinstance(x, torch.Tensor) and x.grad_fn)
+        memo |= {id(x): x.detach().clone() for x in made}
     try:
         return deepcopy(model, memo)
     except Exception as error:  # attributes of a module may raise any error
@@ -386,14 +388,14 @@ def _as_logits(classes: SplitClasses, _: Any, __: Any, output: torch.Tensor) -> 
 
 def _alike(tensor: torch.Tensor, optimizers: Sequence[torch.optim.Optimizer]) -> list[torch.Tensor]:
     """A parameter, and the optimizer state with one value for each of its elements."""
-    kept = [its for optimizer in optimizers for its in optimizer.state.get(tensor, {}).values()]
-    return [tensor, *(its for its in kept if torch.is_tensor(its) and its.shape == tensor.shape)]
+    kept = [value for optimizer in optimizers for value in optimizer.state.get(tensor, {}).values()]
+    return [tensor, *(value for value in kept if torch.is_tensor(value) and value.shape == tensor.shape)]
 
 
 def _part_of(tensor: torch.Tensor, parts: Parts) -> torch.Tensor:
     """In memory of its own; of a stand-in, where it can, in the little that this takes."""
-    if is_stand_in(tensor) and all(len(its.ranges) == 1 for its in parts):
-        return tensor[tuple(slice(its.ranges[0].start, its.ranges[0].stop) for its in parts)]
+    if is_stand_in(tensor) and all(len(part.ranges) == 1 for part in parts):
+        return tensor[tuple(slice(part.ranges[0].start, part.ranges[0].stop) for part in parts)]
     return take_part(tensor, parts)  # type: ignore[no-any-return]
 
 

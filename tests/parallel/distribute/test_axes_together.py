@@ -248,6 +248,21 @@ def test_tensor_and_another_axis_in_16_bits(group: Group, axis: str) -> None:
 
 
 @pytest.mark.mpi(min_size=4)
+@pytest.mark.filterwarnings("ignore:ranks do not share the memory")
+@pytest.mark.parametrize(("precision", "dtype"), [("full", torch.float32), ("bf16_mixed", torch.bfloat16)])
+def test_running_statistics_in_32_bits(group: Group, precision: str, dtype: torch.dtype) -> None:
+    """The checks compute in 64 bits, and mixed precision keeps only BatchNorm in 32."""
+    case = CASES["unet"]
+    settings: dict[str, Any] = {"placements": case.placements, "example_inputs": (images(2, 20).float(),)}
+    model, optimizer = create(case, 0.0, torch.float32)
+    hpctrain.distribute(model, optimizer, group=group, precision=precision, domain=2, tensor=2, **settings)
+    size = BATCHES[0]
+    loss = hpctrain.forward_backward(model, case.loss, images(*size).to(dtype), case.targets(*size).float())
+    assert loss == pytest.approx(train_alone(case).losses[0], rel=4 * torch.finfo(dtype).eps)
+    hpctrain.close(model)
+
+
+@pytest.mark.mpi(min_size=4)
 def test_too_few_heads_for_both_axes_are_refused_before_training(group: Group) -> None:
     model, _ = create(CASES["gpt"], 0.0)
     for block in model.blocks:
