@@ -129,18 +129,18 @@ def train(world: World, text: Path, overrides: Sequence[str]) -> Trained:
     trainer = build_trainer(
         job, world, StagedCopies(), RunDir(text.parent), StopRequest(), timer, note=lambda text: None
     )
-    distribution, losses, norms = trainer.distribution, [], []
+    synchronizer, losses, norms = trainer.synchronizer, [], []
     with closing(trainer.train_loader.epoch(0)) as batches:
         for batch in islice(batches, STEPS):
-            agreed = train_step(trainer.engine, distribution, batch, job.optimizer.lr, timer, Votes())
+            agreed = train_step(trainer.engine, synchronizer, batch, job.optimizer.lr, timer, Votes())
             losses.append(agreed.sums.means()["loss"])
-            norms.append(distribution.gradient_norm)
-    with distribution.consensus():
-        distribution.weights_sha256()  # raises where ranks hold other bits of the same weights
+            norms.append(synchronizer.gradient_norm)
+    with synchronizer.consensus():
+        synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
         named = dict(trainer.engine.model.named_parameters())
         weights = {name: on_host(getattr(its, "value", its)).copy() for name, its in named.items()}
-    parts = distribution.plan.parts
-    distribution.plan.close()
+    parts = synchronizer.plan.parts
+    synchronizer.plan.close()
     return Trained(losses, norms, weights, parts)
 
 

@@ -28,9 +28,9 @@ from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.axes import ModelAxes, tensor_axis
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.torch_engine import TorchEngine
@@ -108,10 +108,10 @@ def ours(model: str) -> Step:
     loss = build_loss("cross_entropy", Training(), torch_loss.LOSSES, split_cross_entropy, stage.classes)
     engine = TorchEngine(module, sgd(module.parameters()), loss=loss, seed=0)
     plan = Plan.build(group, module, engine.optimizer, settings, axes=axes, parts=blocks.parts)
-    distribution = Distribution(plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+    synchronizer = Synchronizer(plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
     inputs, targets = batch_of(model)
     batch, timer = Batch(inputs, targets, np.arange(len(inputs)), len(inputs), 0, 0), StepTimer(group.traffic)
-    return lambda: train_step(engine, distribution, batch, 0.01, timer, Votes()).sums.means()["loss"]
+    return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]
 
 
 def _loop(model: str, module: torch.nn.Module) -> Step:

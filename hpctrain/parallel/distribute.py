@@ -14,19 +14,19 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.launch.world import init
 from hpctrain.parallel.agreement import Description, agree, describe, describe_settings
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.memory import is_torch, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
-    distribution_of,
     is_distributed_whole,
     register,
     register_cut,
+    synchronizer_of,
     unregister,
 )
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.trainable import one_or_more
 
@@ -110,10 +110,10 @@ def distribute(
     if isinstance(strategy, Plan):
         check_arguments(arguments)
         _materialize(model)
-        distribution = Distribution(
+        synchronizer = Synchronizer(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
-        register(model, optimizer, distribution)
+        register(model, optimizer, synchronizer)
         return model, optimizer
 
     parallel, training, comm, seed = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
@@ -129,7 +129,7 @@ def distribute(
         divisible = LoopModule(module, example_inputs, given, one_or_more(optimizer), parallel, seed)
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))
-    stage, distribution = parallelize(
+    stage, synchronizer = parallelize(
         divisible,
         group,
         parallel,
@@ -141,12 +141,12 @@ def distribute(
         read_gradients=read_gradients and not placed and mesh.axes["pipeline"] == 1,
         warn=warnings.warn,
     )
-    distribution.layers = divisible.take_over()
-    for note in distribution.plan.notes if group.rank == 0 else ():
+    synchronizer.layers = divisible.take_over()
+    for note in synchronizer.plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
     if stage.model is not model:
         register_cut(model, stage.model)
-    register(stage.model, optimizer, distribution)
+    register(stage.model, optimizer, synchronizer)
     return stage.model, optimizer
 
 
@@ -168,8 +168,8 @@ def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[s
 def _close_if_trained(model: Any) -> None:
     """A second `distribute` after steps begins a new phase of training, usually with another optimizer. All ranks."""
     if is_distributed_whole(model):
-        distribution = distribution_of(model, "distribute()")
-        if any(distribution.plan.world.comm.gather_objects(distribution.num_steps)):
+        synchronizer = synchronizer_of(model, "distribute()")
+        if any(synchronizer.plan.world.comm.gather_objects(synchronizer.num_steps)):
             warn("distribute() of a distributed model", "hpctrain.close(model) before it", stacklevel=3)
             close(model)
 
@@ -199,13 +199,13 @@ def consensus(model: Any) -> AbstractContextManager[object]:
 
     Raises ModelError for a model that is not distributed.
     """
-    return _consensus(model, distribution_of(model, "consensus()"))
+    return _consensus(model, synchronizer_of(model, "consensus()"))
 
 
 @contextmanager
-def _consensus(model: Any, distribution: Distribution) -> Iterator[None]:
-    in_stages = distribution.plan.placement.num_stages > 1
-    with distribution.consensus(), model.whole_state(distribution.plan.world) if in_stages else nullcontext():
+def _consensus(model: Any, synchronizer: Synchronizer) -> Iterator[None]:
+    in_stages = synchronizer.plan.placement.num_stages > 1
+    with synchronizer.consensus(), model.whole_state(synchronizer.plan.world) if in_stages else nullcontext():
         yield
 
 
@@ -230,8 +230,8 @@ def close(model: Any) -> None:
     unchanged.
     """
     with freeing_everything():  # also shared memory
-        placement = distribution_of(model, "close()").plan.placement
-        distribution_of(model, "close()").close()
+        placement = synchronizer_of(model, "close()").plan.placement
+        synchronizer_of(model, "close()").close()
         unregister(model)
         if placement.num_stages > 1:
             model.close()

@@ -16,9 +16,9 @@ from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.agreement import agree, describe
 from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.divisible import DivisibleModel, Stage, build_stage
 from hpctrain.parallel.plan import Plan, schedule_of
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.schedules.placement import Placement
 
@@ -37,7 +37,7 @@ def parallelize(
     optimizer_of: Callable[[Stage], Any],
     read_gradients: bool,
     warn: Callable[[str], None],
-) -> tuple[Stage, Distribution]:
+) -> tuple[Stage, Synchronizer]:
     """This rank's part of `model`, and what keeps it in step with the other parts from now on. All ranks.
 
     Args:
@@ -48,7 +48,7 @@ def parallelize(
         choose_cut: the blocks of each of so many chunks, the same on all ranks; None for one chunk. It is called before
             any layer is built, so it may time copies.
         optimizer_of: the optimizer of this rank's part, or a list of several.
-        read_gradients, warn: see `Distribution`.
+        read_gradients, warn: see `Synchronizer`.
 
     Raises subclasses of InputError, on all ranks.
     """
@@ -75,7 +75,7 @@ def parallelize(
         optimizer = ranks.each(lambda: optimizer_of(stage))
         ranks.each(lambda: agree(groups["data"], lambda: describe(stage.model, one_or_more(optimizer))))
 
-        # Precision and data parallelism: the plan chooses the strategy, and the distribution hooks it into the step.
+        # Precision and data parallelism: the plan chooses the strategy, and the synchronizer hooks it into the step.
         plan = Plan.build(
             world,
             stage.model,
@@ -94,13 +94,13 @@ def parallelize(
         )
     plan = replace(plan, notes=(*plan.notes, *model.notes))
     try:
-        distribution = Distribution(
+        synchronizer = Synchronizer(
             plan, stage.model, optimizer, read_gradients=read_gradients, clip_norm=training.clip_norm, warn=warn
         )
     except InputError:
         plan.close_unused()
         raise
-    return stage, distribution
+    return stage, synchronizer
 
 
 def split_model(model: M, axes: ModelAxes) -> M:

@@ -13,7 +13,7 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.trainable import one_or_more
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.distribution import Distribution
+    from hpctrain.parallel.synchronizer import Synchronizer
 
 
 @dataclass(frozen=True, eq=False)
@@ -21,12 +21,12 @@ class DistributedModel:
     """A distributed model.
 
     Attributes:
-        distribution: exists as long as the model or one of its optimizers.
+        synchronizer: exists as long as the model or one of its optimizers.
         names: of its parameters, by their `id`, with a reference to the parameter.
         optimizers: those passed to `distribute`.
     """
 
-    distribution: ref[Distribution]
+    synchronizer: ref[Synchronizer]
     names: dict[int, tuple[ref[Any], str]]
     optimizers: WeakSet[Any]
 
@@ -54,11 +54,11 @@ _CUT: WeakSet[Any] = WeakSet()  # models of which this process has trained a sta
 _OTHERS: WeakSet[Any] = WeakSet()  # optimizers of parameters that are in no distributed model
 
 
-def register(model: Any, optimizer: Any, distribution: Distribution) -> None:
-    """Record that `distribution` trains `model`, and that only its optimizers may make steps."""
+def register(model: Any, optimizer: Any, synchronizer: Synchronizer) -> None:
+    """Record that `synchronizer` trains `model`, and that only its optimizers may make steps."""
     names = {id(parameter): (ref(parameter), name) for name, parameter in model.named_parameters()}
-    object.__setattr__(model, "_distribution", _Held(distribution))
-    _MODELS[model] = DistributedModel(ref(distribution), names, WeakSet(one_or_more(optimizer)))
+    object.__setattr__(model, "_synchronizer", _Held(synchronizer))
+    _MODELS[model] = DistributedModel(ref(synchronizer), names, WeakSet(one_or_more(optimizer)))
     if "torch" in sys.modules:
         _watch_torch_optimizers()
 
@@ -68,13 +68,13 @@ def register_cut(model: Any, stage: Any) -> None:
     _CUT.update((model, stage))
 
 
-def distribution_of(model: Any, caller: str) -> Distribution:
-    """The distribution of `model`. Raises ModelError with the name `caller` if there is none."""
+def synchronizer_of(model: Any, caller: str) -> Synchronizer:
+    """The synchronizer of `model`. Raises ModelError with the name `caller` if there is none."""
     entry = _MODELS.get(model)
-    distribution = entry.distribution() if entry is not None else None
-    if distribution is None:
+    synchronizer = entry.synchronizer() if entry is not None else None
+    if synchronizer is None:
         raise ModelError(f"{caller}: this {type(model).__qualname__} is not distributed; call distribute first")
-    return distribution
+    return synchronizer
 
 
 def is_distributed_whole(model: Any) -> bool:
@@ -85,7 +85,7 @@ def is_distributed_whole(model: Any) -> bool:
 def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
     del _MODELS[model]
-    object.__delattr__(model, "_distribution")
+    object.__delattr__(model, "_synchronizer")
 
 
 def check_new(model: Any) -> None:

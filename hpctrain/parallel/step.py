@@ -12,9 +12,9 @@ from math import nan
 import numpy as np
 
 from hpctrain.data.batch import Batch
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.pipeline.executor import Chunks, Executor
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.schedules.instructions import Instruction
 
 Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
@@ -34,10 +34,10 @@ class StepPasses:
         scale = plan.precision.loss_scale * plan.accumulation.loss_scale / max(batch.global_size, 1)
         self._executor = Executor(model, plan, self._micro_batches, scale)
 
-    def compute_gradients(self, distribution: Distribution, timed: Timed = iter) -> None:
+    def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
-        self._executor.run(timed(self._plan.schedule), distribution.reduce)
-        distribution.skip_passes(sum(not len(batch) for batch in self._micro_batches))
+        self._executor.run(timed(self._plan.schedule), synchronizer.reduce)
+        synchronizer.skip_passes(sum(not len(batch) for batch in self._micro_batches))
 
     def evaluate(self) -> None:
         """Compute only the metrics."""

@@ -17,18 +17,18 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.registry import distribution_of
+from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
-from hpctrain.parallel.trainable import SharedLayers
+from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception
@@ -62,12 +62,12 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
     sum over samples, every rank raises it, and there are no gradients for a step. If a stage raises any other exception
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
-    distribution = distribution_of(model, "forward_backward()")
-    _check_call(distribution, model)
-    plan, trains = distribution.plan, torch.is_grad_enabled()
+    synchronizer = synchronizer_of(model, "forward_backward()")
+    _check_call(synchronizer, model)
+    plan, trains = synchronizer.plan, torch.is_grad_enabled()
     in_stages = plan.placement.num_stages > 1
-    batch, kind = _agree_on_batch(distribution, model, inputs, targets)
-    chunks = distribution.chunks = distribution.chunks or _chunks_of(model, distribution.layers)
+    batch, kind = _agree_on_batch(synchronizer, model, inputs, targets)
+    chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer.layers)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
     has_first_sample = len(batch) > 0 and batch.ids[0] == 0 and plan.axes["domain"].rank == 0
@@ -77,23 +77,23 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
     try:
         with user_loss.calling(loss_fn, checks=has_first_sample):
             if trains:
-                step.compute_gradients(distribution)
+                step.compute_gradients(synchronizer)
             else:
                 step.evaluate()
     except Exception as error:
         if not in_stages:
             if trains and plan.num_passes > 1:  # earlier micro-batches of this step left gradients
-                distribution.drop_pass()
+                synchronizer.drop_pass()
             raise
         step.cancel()
         failure = error
     mismatch = (0.0, 0.0) if plan.axes["tensor"].rank else user_loss.mismatch  # the first rank has found the same
     mine = np.array([step.sums().metrics["loss"], *mismatch])
-    total = _sum_of_stages(distribution, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
+    total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
     loss, once, twice = total.tolist()
     if once:
         if trains:
-            distribution.drop_step()
+            synchronizer.drop_step()
         raise ModelError(
             f"loss_fn returned {once:.6g} for some samples, and {twice:.6g} when each was used twice: it must "
             "return the sum over samples, not the mean. Use for example partial(cross_entropy, "
@@ -103,14 +103,14 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
     return float(loss / max(batch.global_size, 1))
 
 
-def _check_call(distribution: Distribution, model: torch.nn.Module) -> None:
+def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
     """Raise ModelError if this model cannot make a step now. This rank alone."""
-    plan = distribution.plan
+    plan = synchronizer.plan
     if not isinstance(model, torch.nn.Module):
         raise ModelError("forward_backward() only supports torch modules: call forward() and backward() of your model")
     if not plan.execution_mode.together:
         raise ModelError("forward_backward() needs ranks that step together: use another strategy, or call backward()")
-    if not isinstance(distribution.join_hooks, EvenSteps):
+    if not isinstance(synchronizer.join_hooks, EvenSteps):
         raise ModelError(
             "all ranks must call forward_backward(), but in hpctrain.uneven() some have no more batches: omit "
             "that context, and keep calling forward_backward() on these ranks without samples, inputs[:0], "
@@ -122,33 +122,33 @@ def _check_call(distribution: Distribution, model: torch.nn.Module) -> None:
             "the last forward_backward() raised an exception between its messages, and stages may have got only some "
             "of them: create the model again, load the state_dict() of every stage, and call distribute()"
         )
-    if in_stages and torch.is_grad_enabled() and distribution.num_passes and not distribution.has_averaged:
+    if in_stages and torch.is_grad_enabled() and synchronizer.num_passes and not synchronizer.has_averaged:
         raise ModelError(
             "backward() was called before forward_backward(), which completes the gradients of a stage: call "
             "it afterwards, for example for a penalty on weights"
         )
 
 
-def _agree_on_batch(distribution: Distribution, model: torch.nn.Module, inputs: Any, targets: Any) -> tuple[Batch, int]:
+def _agree_on_batch(synchronizer: Synchronizer, model: torch.nn.Module, inputs: Any, targets: Any) -> tuple[Batch, int]:
     """This replica's part of the global batch, and the `_kind` of its inputs. All ranks; see `_agree`."""
-    plan = distribution.plan
+    plan = synchronizer.plan
     lengths = [[len(tensor) if tensor.dim() else 0 for tensor in tensors_in(nest)] for nest in (inputs, targets)]
     num_samples = max(lengths[0], default=0)
     others = (length for length in chain(*lengths) if length != num_samples)
     num_targets = next(others, num_samples if lengths[1] else 0)
-    is_late = torch.is_grad_enabled() and _has_averaged(distribution, model)
+    is_late = torch.is_grad_enabled() and _has_averaged(synchronizer, model)
     global_size, kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
-    if distribution.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
-        distribution.layers.agree(inputs, targets)
+    if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
+        synchronizer.layers.agree(inputs, targets)
     if isinstance(model, TorchStage) and model.needs_inputs:
         check_same_samples(plan.axes["pipeline"], checksum(inputs))
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
-    epoch = distribution.num_steps  # every step has the same ids, and needs other masks of dropout
+    epoch = synchronizer.num_steps  # every step has the same ids, and needs other masks of dropout
     return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind
 
 
-def _chunks_of(model: torch.nn.Module, layers: SharedLayers | None) -> TorchChunks:
+def _chunks_of(model: torch.nn.Module, layers: SplitLayers | None) -> TorchChunks:
     """The passes of a distributed model, of which ranks divide `layers`."""
     loss, stage = Loss(UserLoss()), model if isinstance(model, TorchStage) else None
     if isinstance(layers, SplitSamples):
@@ -156,12 +156,12 @@ def _chunks_of(model: torch.nn.Module, layers: SharedLayers | None) -> TorchChun
     return TorchChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
 
 
-def _sum_of_stages(distribution: Distribution, mine: np.ndarray, failure: Exception | None) -> np.ndarray:
+def _sum_of_stages(synchronizer: Synchronizer, mine: np.ndarray, failure: Exception | None) -> np.ndarray:
     """The sum over all ranks, which all call this at the end of a step, also those where it ended with a `failure`.
 
     These raise it without waiting for the others, which raise CommunicationError with the cause.
     """
-    plan = distribution.plan
+    plan = synchronizer.plan
     world, stage = plan.world, plan.axes["pipeline"].rank
     summed = world.all_reduce_async(np.append(mine, failure is not None))
     is_cause = failure is not None and not isinstance(failure, CommunicationError)  # raised when others have cancelled
@@ -170,7 +170,7 @@ def _sum_of_stages(distribution: Distribution, mine: np.ndarray, failure: Except
         if not num_failures:
             return np.array(sums)
     plan.messages.is_under_way = True  # also on ranks that have finished
-    distribution.drop_pass()
+    synchronizer.drop_pass()
     message = f"rank {world.world_rank}, stage {stage}: {type(failure).__name__}: {failure}"
     gathered = world.all_gather_async(np.array([message.encode()] if failure else [], _MESSAGE))
     if failure is not None and is_cause:
@@ -191,13 +191,13 @@ def replica(model: torch.nn.Module) -> tuple[int, int]:
     Ranks that hold stages, layers or images of the same replica compute the same samples. Raises ModelError for a model
     that is not distributed.
     """
-    plan = distribution_of(model, "replica()").plan
+    plan = synchronizer_of(model, "replica()").plan
     return plan.part_of_batch(plan.axes["data"])[0], plan.num_replicas
 
 
-def _has_averaged(distribution: Distribution, model: torch.nn.Module) -> bool:
+def _has_averaged(synchronizer: Synchronizer, model: torch.nn.Module) -> bool:
     """Whether stages already have averaged gradients, to which no pass can add."""
-    unused = distribution.plan.placement.num_stages > 1 and distribution.has_averaged
+    unused = synchronizer.plan.placement.num_stages > 1 and synchronizer.has_averaged
     return unused and any(weight.grad is not None and bool(weight.grad.any()) for weight in model.parameters())
 
 

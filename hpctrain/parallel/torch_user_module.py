@@ -35,7 +35,7 @@ from hpctrain.parallel.plan import schedule_of
 from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements, without_tied
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
 from hpctrain.parallel.tensor.torch_placement_check import check
-from hpctrain.parallel.trainable import SharedLayers
+from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.tracing.torch_deferred_init import materialize, standing_in, why_whole, without_memory
 from hpctrain.tracing.torch_pytree import tensors_in
@@ -279,7 +279,7 @@ class LoopModule(UserModule):
                 refuse_mixing(chunk, type(self._module).__name__)
         return stage
 
-    def take_over(self) -> SharedLayers | None:
+    def take_over(self) -> SplitLayers | None:
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
         if self._samples:
             self._samples.take_over()

@@ -40,7 +40,7 @@ class Bucket:
     names: Sequence[str] = ()
 
 
-class SharedLayers(Protocol):
+class SplitLayers(Protocol):
     """Layers of a user's model that are divided among ranks. All ranks of the tensor axis call each method."""
 
     def agree(self, *samples: Any) -> None:

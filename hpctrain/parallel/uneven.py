@@ -24,10 +24,10 @@ from hpctrain.comm.flight_log import NO_BATCH
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.optim.options import option_groups, set_option_groups
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.registry import distribution_of
+from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.step_hooks import record_phase
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import Bucket
 
 
@@ -52,21 +52,21 @@ def uneven(model: Any) -> Iterator[None]:
     All ranks must enter the context. Raises ModelError for a model that is not distributed, and for strategies in which
     ranks do not make each step together with one gradient.
     """
-    distribution = distribution_of(model, "uneven()")
-    refuse_what_is_not_even(distribution.plan)
-    if len(distribution.optimizers) > 1:
+    synchronizer = synchronizer_of(model, "uneven()")
+    refuse_what_is_not_even(synchronizer.plan)
+    if len(synchronizer.optimizers) > 1:
         raise ModelError(
-            f"hpctrain.uneven() only supports one optimizer, but this model has {len(distribution.optimizers)}: "
+            f"hpctrain.uneven() only supports one optimizer, but this model has {len(synchronizer.optimizers)}: "
             "a rank without batches does not know which one makes the next step. Make the same number of steps "
             "on all ranks"
         )
-    steps = UnevenSteps(distribution)
-    before, distribution.join_hooks = distribution.join_hooks, steps
+    steps = UnevenSteps(synchronizer)
+    before, synchronizer.join_hooks = synchronizer.join_hooks, steps
     try:
         yield
         steps.take_part()
     finally:
-        distribution.join_hooks = before
+        synchronizer.join_hooks = before
     steps.close()
 
 
@@ -106,10 +106,10 @@ class UnevenSteps:
         has_batch: whether this rank is still in its loop.
     """
 
-    def __init__(self, distribution: Distribution) -> None:
+    def __init__(self, synchronizer: Synchronizer) -> None:
         """All ranks."""
-        self.plan = distribution.plan
-        self._distribution = distribution
+        self.plan = synchronizer.plan
+        self._synchronizer = synchronizer
         group = self.plan.axes["data"]
         self._comm: Communicator = group.comm.split(0, group.rank)
         self.has_batch = True
@@ -118,11 +118,11 @@ class UnevenSteps:
     @property
     def num_steps(self) -> int:
         """Number of completed steps."""
-        return self._distribution.num_steps
+        return self._synchronizer.num_steps
 
     def begin_average(self) -> None:
         """Determine which ranks have a batch; ranks without one already know."""
-        if self._distribution.num_passes > 1:
+        if self._synchronizer.num_passes > 1:
             raise ModelError(
                 "hpctrain.uneven() only supports one backward pass per step, but this is the second since the last "
                 "optimizer.step(): add the losses, and call backward() once"
@@ -152,11 +152,11 @@ class UnevenSteps:
 
     def take_part(self) -> None:
         """This rank has no more batches: make steps without one as long as other ranks have some. All ranks."""
-        if self._distribution.num_passes:
+        if self._synchronizer.num_passes:
             raise ModelError("the loop in hpctrain.uneven() has ended between backward() and optimizer.step()")
         self.has_batch = False
         while self._wait_for_batch():
-            self._distribution.step_without_batch()
+            self._synchronizer.step_without_batch()
 
     @record_phase(NO_BATCH)
     def _wait_for_batch(self) -> int:

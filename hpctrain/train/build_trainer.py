@@ -99,7 +99,7 @@ def build_trainer(
     model = ranks.each(lambda: create_model(job, data, fits))
     cut = _TimedCut(job, data, model, group, before, expected)
     accumulate = num_accumulated(job.training, group.size, len(data.train))
-    stage, distribution = parallelize(
+    stage, synchronizer = parallelize(
         model,
         group,
         job.parallel,
@@ -111,11 +111,11 @@ def build_trainer(
         read_gradients=False,
         warn=note,
     )
-    plan = distribution.plan
+    plan = synchronizer.plan
     check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
 
     # The engine, which computes its passes and the loss.
-    engine = ranks.each(lambda: builder.engine_of(stage, *distribution.optimizers))
+    engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
     ranks.each(lambda: engine.prepare_backward(plan.num_passes, plan.splits_backward))
 
     # The loaders of this rank's samples.
@@ -136,7 +136,7 @@ def build_trainer(
     state = {
         "world_size": group.size,
         "strategy": job.parallel.strategy,
-        "cut": plan.parts_checksum(distribution.trained),
+        "cut": plan.parts_checksum(synchronizer.trained),
         "nodes": plan.nodes_of_state(),
         "data": {**data.fingerprint},
         **position_keys(job.data, job.run.seed, job.optimizer.name, batch_size, len(data.train)),
@@ -149,13 +149,13 @@ def build_trainer(
         schedule=job.schedule,
         lr=job.optimizer.lr,
         parallel=job.parallel,
-        distribution=distribution,
+        synchronizer=synchronizer,
         engine=engine,
         data=data,
         train_loader=train_loader,
         test_loader=partial(_test_loader, loader, data.test, plan),
         batch_size=batch_size,
-        saver=CheckpointSaver(job.checkpoint, run_dir.storage, distribution, state),
+        saver=CheckpointSaver(job.checkpoint, run_dir.storage, synchronizer, state),
         stop_signal=lambda: stop.signal.name if stop.signal else None,
         timer=timer,
         has_perplexity="perplexity" in metrics_of(job),

@@ -15,8 +15,8 @@ from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.write import write
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.job.settings import Checkpoint
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.state import Segment, shards
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.step import ADVICE
 
 
@@ -27,14 +27,14 @@ class CheckpointSaver:
     Attributes:
         settings: how often to save, and how many to keep.
         storage: where they are written.
-        distribution: how ranks divide the work.
+        synchronizer: how ranks divide the work.
         state: the other entries of a checkpoint besides its step, which identify the run.
         saved_step: the step of the newest one; -1 before the first.
     """
 
     settings: Checkpoint
     storage: Storage
-    distribution: Distribution
+    synchronizer: Synchronizer
     state: Mapping[str, Any]
     saved_step: int = field(default=-1, init=False)
 
@@ -49,7 +49,7 @@ class CheckpointSaver:
     def is_due_by_time(self) -> bool:
         """Whether a checkpoint is due by time. Only rank 0 looks at its clock; the others learn it from its vote."""
         minutes = self.settings.every_minutes
-        is_first = self.distribution.plan.world.rank == 0
+        is_first = self.synchronizer.plan.world.rank == 0
         return bool(minutes) and is_first and time.monotonic() - self._saved_at >= 60 * minutes
 
     def save(self, step: int, epoch: Mapping[str, float] | None = None) -> Location:
@@ -58,7 +58,7 @@ class CheckpointSaver:
         `epoch` has sums over the samples of this epoch so far: see `Trainer`. Raises, on every rank, CheckpointError if
         it cannot be written, and NonFiniteLossError if weights are not finite.
         """
-        self._saved_at, comm = time.monotonic(), self.distribution.plan.world.comm
+        self._saved_at, comm = time.monotonic(), self.synchronizer.plan.world.comm
         draft = begin(comm, self.storage, step, {"step": step, "epoch": epoch or {}, **self.state})
         with closing(self.snapshots()) as snapshots:
             written = list(map(partial(write, draft), snapshots))  # a loop's variable would keep the previous one alive
@@ -76,24 +76,24 @@ class CheckpointSaver:
         Nothing is copied, so write each snapshot, or keep it `detached`, before you take the next one: if each rank has
         its own weights, their mean takes their place for the second.
         """
-        distribution, comm = self.distribution, self.distribution.plan.world.comm
-        weights = [f"model/{name}" for name in distribution.trained]
+        synchronizer, comm = self.synchronizer, self.synchronizer.plan.world.comm
+        weights = [f"model/{name}" for name in synchronizer.trained]
         own_weights = [f"{own_kind(comm.rank)}/{name}" for name in weights]
-        yield take_snapshot(comm, shards(comm, own_segments(distribution)), own_weights)
-        with distribution.full_state() as segments:
+        yield take_snapshot(comm, shards(comm, own_segments(synchronizer)), own_weights)
+        with synchronizer.full_state() as segments:
             yield take_snapshot(comm, shards(comm, segments), weights)
 
 
-def own_segments(distribution: Distribution) -> Iterator[Segment]:
+def own_segments(synchronizer: Synchronizer) -> Iterator[Segment]:
     """State that only this rank has, with names that begin with `own_kind`.
 
     strategy/...              errors made by compression, outer momentum, ...
     model/... optimizer/...   if each rank has its own weights
     """
-    kind = own_kind(distribution.plan.world.rank)
-    for name, array in distribution.plan.state().items():
+    kind = own_kind(synchronizer.plan.world.rank)
+    for name, array in synchronizer.plan.state().items():
         yield Segment(f"{kind}/strategy/{name}", array.shape, 0, array)
-    for segment in distribution.replica():
+    for segment in synchronizer.replica():
         yield replace(segment, name=f"{kind}/{segment.name}")
 
 

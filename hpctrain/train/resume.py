@@ -20,7 +20,7 @@ from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
-from hpctrain.parallel.distribution import Distribution
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.checkpoint_saver import own_kind
 from hpctrain.train.trainer import Trainer
@@ -104,44 +104,44 @@ def resume(
         check_class_order(trainer.data.preparation)
     elif changed == "refuse":
         _check_data(checkpoint.state["data"], trainer.data.fingerprint)
-    notes = load(checkpoint, trainer.distribution, trainer.parallel.strategy)
+    notes = load(checkpoint, trainer.synchronizer, trainer.parallel.strategy)
     trainer.start_at(checkpoint.step, checkpoint.state.get("epoch", {}), is_newest=is_newest)
     log.info("continues from %s", checkpoint.path)
     return notes
 
 
-def load(checkpoint: Checkpoint, distribution: Distribution, strategy: str) -> tuple[str, ...]:
+def load(checkpoint: Checkpoint, synchronizer: Synchronizer, strategy: str) -> tuple[str, ...]:
     """Load a checkpoint of any job with this model; returns notes for the user, the same on every rank. All ranks.
 
     State that belongs to a single rank is restored if the number of ranks and the strategy are the same; state of a
     node, if ranks are also on the same nodes. Raises CheckpointError if the checkpoint is of another model, or if such
     state does not fit.
     """
-    group = distribution.plan.world
+    group = synchronizer.plan.world
     before = checkpoint.state.get("world_size"), checkpoint.state.get("strategy")
     if not any(name.startswith("rank-") for name in checkpoint.arrays):
-        distribution.load_full_state(checkpoint)
+        synchronizer.load_full_state(checkpoint)
         return ()
-    cut = distribution.plan.parts_checksum(distribution.trained)
+    cut = synchronizer.plan.parts_checksum(synchronizer.trained)
     if before != (group.size, strategy) or checkpoint.state.get("cut", "") != cut:
-        distribution.load_full_state(checkpoint)
+        synchronizer.load_full_state(checkpoint)
         return (
             f"continues from the model alone: the state of single ranks ({before[0]} ranks, {before[1]}) does not fit "
             f"{group.size} ranks with {strategy}{', each with its part of the model' if cut else ''}",
         )
-    if checkpoint.state.get("nodes", []) != distribution.plan.nodes_of_state():
-        distribution.load_full_state(checkpoint)
+    if checkpoint.state.get("nodes", []) != synchronizer.plan.nodes_of_state():
+        synchronizer.load_full_state(checkpoint)
         return ("continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",)
     own = StateOfKind(checkpoint, own_kind(group.rank))
-    distribution.load_full_state(own if distribution.plan.weight_sync.has_replicas else checkpoint)
+    synchronizer.load_full_state(own if synchronizer.plan.weight_sync.has_replicas else checkpoint)
     kept = [name for name in own.arrays if name.startswith("strategy/")]
-    distribution.plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept})
-    return _note_what_is_left(checkpoint, distribution)
+    synchronizer.plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept})
+    return _note_what_is_left(checkpoint, synchronizer)
 
 
-def _note_what_is_left(checkpoint: Checkpoint, distribution: Distribution) -> tuple[str, ...]:
+def _note_what_is_left(checkpoint: Checkpoint, synchronizer: Synchronizer) -> tuple[str, ...]:
     """Older versions saved the state of parameter servers by rank, not together with the model."""
-    if not any("/strategy/weight_sync/" in name for name in checkpoint.arrays) or distribution.plan.weight_sync.state():
+    if not any("/strategy/weight_sync/" in name for name in checkpoint.arrays) or synchronizer.plan.weight_sync.state():
         return ()
     return (
         "the checkpoint is of an older version, which stored the optimizer's state by rank: the run continues with the "

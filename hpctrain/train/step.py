@@ -13,9 +13,9 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.errors import NonFiniteLossError
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step import MetricSums, StepPasses
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import AgreedVotes, Votes, agree
@@ -26,7 +26,7 @@ ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
 
 def train_step(
     engine: Engine,
-    distribution: Distribution,
+    synchronizer: Synchronizer,
     batch: Batch,
     learning_rate: float,
     timer: StepTimer,
@@ -36,22 +36,22 @@ def train_step(
 
     A batch whose loss or gradient is not finite leaves model and optimizer unchanged. `votes` are this rank's own.
     """
-    plan = distribution.plan
+    plan = synchronizer.plan
     with timer.section("compute"):
         put_buffers_back = engine.keep_buffers()
         engine.zero_grad()
         step = StepPasses(engine, plan, batch)
-        step.compute_gradients(distribution, timer.passes.timed)
+        step.compute_gradients(synchronizer, timer.passes.timed)
         sums = step.sums()
     with timer.section("optimizer"):
-        gradient = distribution.average()
+        gradient = synchronizer.average()
     agreed = agree(plan, sums, votes, gradient)
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):
             engine.step(learning_rate)
     else:
-        distribution.drop_step()
+        synchronizer.drop_step()
         put_buffers_back()
     return agreed
 

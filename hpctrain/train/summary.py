@@ -27,7 +27,7 @@ def run_info(
     """The facts about a run that are known before its first step. `notes` are for the user. All ranks."""
     plan = trainer.plan
     kind = model.factory or model.kind
-    num_weights = trainer.distribution.num_weights()
+    num_weights = trainer.synchronizer.num_weights()
     mesh = describe_mesh(Plan.fit(trainer.parallel, world.group.size), world.group.topology.nodes)
     schedule = f"{trainer.parallel.schedule}, {plan.accumulation.num_micro_batches} micro-batches in each replica"
     return RunInfo(

@@ -20,9 +20,9 @@ from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.settings import Parallel, Schedule, Training
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.balance import Balance
 from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
 from hpctrain.train.checkpoint_saver import CheckpointSaver
@@ -48,8 +48,8 @@ class Trainer:
         training: its length, and when it evaluates.
         schedule: of the learning rate.
         lr: the learning rate that the schedule scales.
-        parallel: the settings of `distribution`, with those that were chosen automatically.
-        distribution: how ranks divide the work; it is already applied to the engine's model.
+        parallel: the settings of `synchronizer`, with those that were chosen automatically.
+        synchronizer: how ranks divide the work; it is already applied to the engine's model.
         engine: model and optimizer.
         data: the training and test data.
         train_loader: its batches.
@@ -72,7 +72,7 @@ class Trainer:
     schedule: Schedule
     lr: float
     parallel: Parallel
-    distribution: Distribution
+    synchronizer: Synchronizer
     engine: Engine
     data: OpenedData
     train_loader: Loader
@@ -104,7 +104,7 @@ class Trainer:
     @property
     def plan(self) -> Plan:
         """How ranks divide the work."""
-        return self.distribution.plan
+        return self.synchronizer.plan
 
     def start_at(self, step: int, epoch: Mapping[str, float], *, is_newest: bool) -> None:
         """Continue an earlier run after this number of steps.
@@ -151,11 +151,11 @@ class Trainer:
         stopped = stopped and self.step < self.total_steps
         if self.saver.saved_step != self.step and not self.read_error:
             self._save()  # before an evaluation, which may be long
-        with self.distribution.consensus():
+        with self.synchronizer.consensus():
             if not stopped and not self._evaluate(self.plan.axes["data"]):
                 stopped = True
                 self._note_stop()
-            self.weights_sha256 = self.distribution.weights_sha256()
+            self.weights_sha256 = self.synchronizer.weights_sha256()
         if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
@@ -220,7 +220,7 @@ class Trainer:
     def _run_step(self, batch: Batch) -> bool:
         rate = learning_rate(self.schedule, self.lr, self.step, self.total_steps, self.plan.num_replicas)
         mine = Votes(stop=self.stop_signal() is not None or self._unread is not None, save=self.saver.is_due_by_time())
-        agreed = train_step(self.engine, self.distribution, batch, rate, self.timer, mine)
+        agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
         if agreed.is_finite:
             self._num_skipped = 0
         else:
@@ -325,7 +325,7 @@ class Trainer:
         if not mode.evaluates or self.step >= self.total_steps:  # at the end, all ranks evaluate
             return False
         together = mode.evaluators.size == self.plan.axes["data"].size
-        with self.distribution.consensus() if together else nullcontext():
+        with self.synchronizer.consensus() if together else nullcontext():
             stops = not self._evaluate(mode.evaluators) and together
         if stops:
             self._save_and_stop()

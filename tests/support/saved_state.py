@@ -8,8 +8,8 @@ import numpy as np
 
 from hpctrain import Group
 from hpctrain.layout.shards import Slices
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.state import full_state
+from hpctrain.parallel.synchronizer import Synchronizer
 
 
 class Described(NamedTuple):
@@ -25,9 +25,9 @@ class SavedState:
         self.arrays = {name: Described(its.shape, its.dtype.name) for name, its in values.items()}
 
     @classmethod
-    def of(cls, group: Group, distribution: Distribution) -> SavedState:
+    def of(cls, group: Group, synchronizer: Synchronizer) -> SavedState:
         """All ranks."""
-        with distribution.full_state() as segments:
+        with synchronizer.full_state() as segments:
             values = {name: np.array(array) for name, array in full_state(group.comm, segments)}
         return cls(group.comm.gather_objects(values)[0])
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpctrain.arrays.freed_memory import freeing_everything
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.forecast.block_costs import TimingSetup, median_seconds
@@ -72,7 +72,7 @@ def measure_overhead(
         accumulate_batches=micro_batches,
         micro_batches=micro_batches if in_order else 0,
     )
-    distribution = Distribution(
+    synchronizer = Synchronizer(
         plan,
         engine.model,
         engine.optimizer,
@@ -81,7 +81,7 @@ def measure_overhead(
         warn=lambda text: None,
     )
     timer = StepTimer(alone.traffic)
-    step = partial(train_step, engine, distribution, batch, 0.0, timer, Votes())
+    step = partial(train_step, engine, synchronizer, batch, 0.0, timer, Votes())
     whole_step = median_seconds(step, repeats, outputs)
-    distribution.close()
+    synchronizer.close()
     return max(0.0, whole_step - bare)

@@ -31,9 +31,9 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, sha256, shards
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.build_trainer import build_trainer
@@ -100,20 +100,20 @@ JOBS = {"torch": TorchJob, "numpy": NnJob}
 def some_steps(group: Group, job: TorchJob | NnJob, way: str, bucket_bytes: int, first: int, folder: Path) -> None:
     """Go on from the checkpoint after step `first`, if that is not the beginning, and write the next one."""
     plan = Plan.build(group, job.model, job.optimizer, load_parallel(WAYS[way]), bucket_bytes=bucket_bytes)
-    distribution = Distribution(
+    synchronizer = Synchronizer(
         plan, job.model, job.optimizer, read_gradients=False, clip_norm=0.0, warn=lambda text: None
     )
     if first:
         checkpoint = read(folder / f"step-{first:08d}", group.comm)
-        distribution.load_full_state(checkpoint)
+        synchronizer.load_full_state(checkpoint)
         weights = [(name, checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")]
-        with distribution.consensus():
-            assert distribution.weights_sha256() == sha256(
+        with synchronizer.consensus():
+            assert synchronizer.weights_sha256() == sha256(
                 Solo(), [Segment(name, its.shape, 0, its) for name, its in weights]
             )
     for number in range(first, first + STEPS):
         job.step(number, block(SAMPLES, group.size, group.rank), group.size)
-    with distribution.full_state() as segments:
+    with synchronizer.full_state() as segments:
         save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
 
 
@@ -203,7 +203,7 @@ def test_any_job_goes_on_from_any_other(
             if way == second and steps > STEPS:
                 checkpoint = read(folder / "checkpoints" / f"step-{STEPS:08d}", part.comm)
                 resume(trainer, checkpoint)
-                for name, found in SavedState.of(part, trainer.distribution).values.items():
+                for name, found in SavedState.of(part, trainer.synchronizer).values.items():
                     np.testing.assert_allclose(
                         found, checkpoint.read(name), rtol=1e-14, err_msg=f"{first}, {second}: {name}"
                     )
@@ -217,7 +217,7 @@ def test_any_job_goes_on_from_any_other(
         resume(serial, read(folder / "checkpoints" / f"step-{STEPS:08d}", Solo()))
         serial.run()
         found = read(folder / "checkpoints" / f"step-{2 * STEPS:08d}", Solo())
-        for name, expected in SavedState.of(serial.plan.world, serial.distribution).values.items():
+        for name, expected in SavedState.of(serial.plan.world, serial.synchronizer).values.items():
             np.testing.assert_allclose(
                 found.read(name), expected, rtol=1e-9, atol=1e-12, err_msg=f"{first}, {second}: {name}"
             )
@@ -239,8 +239,8 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
         trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
         notes = resume(trainer, read(saved, placed.comm)) if resumes else ()
         trainer.run()
-        with trainer.distribution.consensus():
-            found = trainer.distribution.weights_sha256()  # raises if ranks differ
+        with trainer.synchronizer.consensus():
+            found = trainer.synchronizer.weights_sha256()  # raises if ranks differ
         trainer.plan.close()
         placed.close()
         return found, notes
@@ -273,7 +273,7 @@ def test_nodes_that_compress_linearly_train_like_ranks_that_do(
         trainer = make_trainer(here, repository, folder / sync, settings, STEPS)
         assert trainer.plan.gradient_sync.has_node_state == (sync == "auto")
         trainer.run()
-        found.append(SavedState.of(placed, trainer.distribution).values)
+        found.append(SavedState.of(placed, trainer.synchronizer).values)
         trainer.plan.close()
         placed.close()
     for name, expected in found[1].items():

@@ -70,7 +70,7 @@ def test_weights_that_are_not_finite_replace_no_checkpoint(
     settings = ["model.engine=numpy", f"parallel.strategy={strategy}", "checkpoint.keep=1", *shard]
     trainer = trained(world, repository, folder, *settings)
     if world.group.rank == world.group.size - 1:
-        trainer.distribution._trainable.owned_weights()[0][-1] = np.nan
+        trainer.synchronizer._trainable.owned_weights()[0][-1] = np.nan
     trainer.step += 1
     with pytest.raises(NonFiniteLossError, match=r"after step 3 the weights \S+ are not finite.* earlier checkpoint"):
         trainer._save()

@@ -20,8 +20,8 @@ from hpctrain.models.build import build_nn, build_torch
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
@@ -89,7 +89,7 @@ def weights_of(engine: Engine) -> dict[str, np.ndarray]:
 def train(engine: Engine, plan: Plan, line: int, clip_norm: float) -> dict[str, np.ndarray]:
     """Each line has batches of its own; returns the weights that its ranks come to."""
     told: list[str] = []
-    distribution = Distribution(
+    synchronizer = Synchronizer(
         plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=clip_norm, warn=told.append
     )
     rank, timer = plan.axes["data"].rank, StepTimer(plan.world.traffic)
@@ -98,9 +98,9 @@ def train(engine: Engine, plan: Plan, line: int, clip_norm: float) -> dict[str, 
         random = np.random.default_rng([line, step])
         inputs, targets = random.normal(size=(SAMPLES, 5)), random.integers(0, 3, SAMPLES)
         batch = Batch(inputs[mine], targets[mine], np.arange(SAMPLES)[mine], SAMPLES, 0, step)
-        assert train_step(engine, distribution, batch, 0.1, timer, Votes()).is_finite
+        assert train_step(engine, synchronizer, batch, 0.1, timer, Votes()).is_finite
     assert all("compares nothing" in text for text in told)
-    with distribution.consensus():
+    with synchronizer.consensus():
         return {name: array.copy() for name, array in weights_of(engine).items()}
 
 

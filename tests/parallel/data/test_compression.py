@@ -15,7 +15,7 @@ from hpctrain.compress.build import build_compressor
 from hpctrain.data.sources.digits import open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.layout.blocks import block
-from hpctrain.parallel.registry import distribution_of
+from hpctrain.parallel.registry import synchronizer_of
 
 pytestmark = pytest.mark.many_cases
 
@@ -122,7 +122,7 @@ def nodes(group: Group) -> Iterator[Group]:
 @pytest.mark.parametrize("name", LOSSY)
 def test_nodes_compress_their_sums(nodes: Group, name: str, read_gradients: bool) -> None:
     model = trained(nodes, 5, read_gradients=read_gradients, **asked(name))
-    plan, found = distribution_of(model, "").plan, weights(model)
+    plan, found = synchronizer_of(model, "").plan, weights(model)
     assert plan.gradient_sync.description == f"node_shared (2 nodes, {name.split()[0]} between them)"
     assert len(set(nodes.comm.gather_objects(found.tobytes()))) == 1
     residuals = [its for its in plan.state() if its.endswith("/residual")]
@@ -147,7 +147,7 @@ def test_a_node_sends_as_much_as_a_single_rank(nodes: Group, name: str) -> None:
 
 def owed(nodes: Group, model: torch.nn.Module) -> np.ndarray:
     """The mean of the gradients that nodes have not sent yet, in the order of `weights`."""
-    state = distribution_of(model, "").plan.state()
+    state = synchronizer_of(model, "").plan.state()
     sizes = [int(np.prod(shape)) for shape in reversed(SHAPES)]
     lengths = (sum(sizes[:-1]), sizes[-1])
     errors = [state.get(f"gradient_sync/{number}/residual", np.zeros(its, "f4")) for number, its in enumerate(lengths)]
@@ -221,14 +221,14 @@ def test_where_nodes_make_no_step_what_they_owed_still_is(nodes: Group) -> None:
 
 def is_owed_after_a_dropped_step(model: torch.nn.Module) -> bool:
     """Whether this rank has compression errors; asserts that a step that is dropped leaves them unchanged."""
-    distribution = distribution_of(model, "")
+    synchronizer = synchronizer_of(model, "")
 
     def owed() -> dict[str, np.ndarray]:
-        return {name: its.copy() for name, its in distribution.plan.state().items() if name.endswith("/residual")}
+        return {name: its.copy() for name, its in synchronizer.plan.state().items() if name.endswith("/residual")}
 
     before = owed()
     torch.nn.functional.cross_entropy(model(torch.ones(8, 32)), torch.arange(8)).backward()
-    distribution.drop_step()
+    synchronizer.drop_step()
     for name, its in owed().items():
         np.testing.assert_array_equal(its, before[name], err_msg=name)
     return any(its.any() for its in before.values())

@@ -24,8 +24,8 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 pytestmark = pytest.mark.many_cases
 
@@ -94,7 +94,7 @@ class Run:
         self.optimizer = OPTIMIZERS[optimizer](self.model.parameters())
         parallel = Parallel(strategy="gossip", **settings)
         plan = Plan.build(group, self.model, self.optimizer, parallel, bucket_bytes=bucket_bytes, seed=SEED)
-        self.distribution = Distribution(
+        self.synchronizer = Synchronizer(
             plan, self.model, self.optimizer, read_gradients=False, clip_norm=0.0, warn=lambda _: None
         )
 
@@ -109,12 +109,12 @@ class Run:
         return flat(self.model)
 
     def report(self) -> dict:
-        return self.distribution.plan.weight_sync.report()["mixing"]
+        return self.synchronizer.plan.weight_sync.report()["mixing"]
 
     def distance(self) -> float:
-        with self.distribution.consensus():
+        with self.synchronizer.consensus():
             pass
-        return self.distribution.plan.weight_sync.metrics()["consensus_distance"]
+        return self.synchronizer.plan.weight_sync.metrics()["consensus_distance"]
 
 
 def topologies(size: int) -> list[str]:
@@ -166,7 +166,7 @@ def test_weights_that_travel_while_the_next_step_is_made(group: Group) -> None:
             world.put(world.replicas + difference)
             difference = matrix @ world.replicas - world.replicas
         check(run.weights, world.replicas[group.rank])
-        with run.distribution.consensus():
+        with run.synchronizer.consensus():
             check(run.weights, world.replicas.mean(0))
 
 
@@ -190,7 +190,7 @@ def test_a_dropped_step_leaves_no_trace_in_tracked_gradients(group: Group) -> No
     gradients_of(run.model, group.size, group.rank, 2)
     for parameter in run.model.parameters():
         parameter.grad *= np.nan
-    run.distribution.drop_step()
+    run.synchronizer.drop_step()
     assert torch.equal(run.steps(3).weights, other.steps(3).weights)
 
 
@@ -223,7 +223,7 @@ def test_push_sum_on_a_directed_graph(group: Group, tmp_path: Path, optimizer: s
         weights = mixed @ weights
         world.put(numerators / weights)
     check(run.weights, world.replicas[group.rank])
-    with run.distribution.consensus():
+    with run.synchronizer.consensus():
         check(run.weights, numerators.mean(0))
 
 
@@ -232,7 +232,7 @@ def test_push_sum_comes_to_the_mean_where_plain_mixing_would_not(group: Group, t
     file = written(group, tmp_path, matrix)
     run = Run(group, "sgd", gossip="push_sum", mixing_matrix=file).steps(0)
     apart = everybody(group, run.weights)
-    with run.distribution.consensus():
+    with run.synchronizer.consensus():
         target = run.weights.clone()
     for parameters in run.optimizer.param_groups:
         parameters["lr"] = 0.0
@@ -251,7 +251,7 @@ def test_compressed_gossip(group: Group, compression: str) -> None:
     run = Run(group, topology="ring", bucket_bytes=10**6, **settings).steps(*range(6))
     world = World(group.size)
     matrix = next(matrices("ring", group.size))
-    (bucket,) = run.distribution._trainable.buckets
+    (bucket,) = run.synchronizer._trainable.buckets
     kept = run.weights.clone()
     put(run.model, torch.arange(float(len(kept))))
     order = bucket.weights.long()  # of the weights in the bucket
@@ -304,7 +304,7 @@ def test_consensus_is_the_mean_and_says_how_far_ranks_are_apart(group: Group) ->
     run = Run(group, "adam", topology="star").steps(*range(4))
     own = run.weights.clone()
     all_own = everybody(group, own)
-    with run.distribution.consensus():
+    with run.synchronizer.consensus():
         check(run.weights, all_own.mean(0))
         assert len(set(group.comm.gather_objects(run.weights.numpy().tobytes()))) == 1
     assert torch.equal(run.weights, own)
@@ -329,33 +329,33 @@ WAYS = {
 def test_steps_that_were_interrupted_are_the_same_bits(group: Group, settings: dict, cut: int) -> None:
     whole = Run(group, **settings).steps(*range(7))
     first = Run(group, **settings).steps(*range(cut))
-    state = copy.deepcopy(first.distribution.plan.state())
+    state = copy.deepcopy(first.synchronizer.plan.state())
     second = Run(group, **settings)
     put(second.model, first.weights)
-    second.distribution.plan.load_state(state)
+    second.synchronizer.plan.load_state(state)
     assert torch.equal(second.steps(*range(cut, 7)).weights, whole.weights)
 
 
 def test_compressed_gossip_can_forget_and_tell_everything_anew(group: Group) -> None:
     """Also what another compression has left out."""
     first = Run(group, compression="random_k", compression_ratio=0.1).steps(*range(4))
-    state = first.distribution.plan.state()
+    state = first.synchronizer.plan.state()
     runs = [Run(group, compression="int8", **its) for its in ({}, {"error_feedback": "reset"})]
     for run in runs:
         put(run.model, first.weights)
     with pytest.raises(CheckpointError, match="compression"):
-        runs[0].distribution.plan.load_state(state)
-    runs[1].distribution.plan.load_state(state)
+        runs[0].synchronizer.plan.load_state(state)
+    runs[1].synchronizer.plan.load_state(state)
     assert torch.equal(*(run.steps(5).weights for run in runs))
 
 
 def test_what_another_kind_of_gossip_kept_is_refused(group: Group) -> None:
     plain, overlapped = Run(group).steps(0), Run(group, overlap=True).steps(0)
     with pytest.raises(CheckpointError, match=r"difference/0 is nothing in the checkpoint, but float64.*overlap"):
-        overlapped.distribution.plan.load_state(plain.distribution.plan.state())
+        overlapped.synchronizer.plan.load_state(plain.synchronizer.plan.state())
     tracked = Run(group, gossip="gradient_tracking")
     with pytest.raises(CheckpointError, match=r"estimate/0 is nothing in the checkpoint.*parallel\.gossip"):
-        tracked.distribution.plan.load_state(plain.distribution.plan.state())
+        tracked.synchronizer.plan.load_state(plain.synchronizer.plan.state())
 
 
 @pytest.mark.parametrize(
@@ -371,10 +371,10 @@ def test_what_another_kind_of_gossip_kept_is_refused(group: Group) -> None:
 def test_bytes_sent_are_the_weights_to_each_neighbour(group: Group, settings: dict, times: int, extra: int) -> None:
     metered = group.split(0)
     run = Run(metered, topology="star", bucket_bytes=10**6, **settings)
-    run.steps(0).distribution.plan.state()  # compressed gossip begins with the weights as they are
+    run.steps(0).synchronizer.plan.state()  # compressed gossip begins with the weights as they are
     before = metered.traffic.bytes_sent
     run.steps(1)
-    run.distribution.plan.state()  # all has come
+    run.synchronizer.plan.state()  # all has come
     degree = min(1, group.size - 1) if group.rank else group.size - 1
     assert len(run.weights) == 147
     assert metered.traffic.bytes_sent - before == degree * (times * 147 * 8 + extra)
@@ -447,7 +447,7 @@ def test_gradients_that_are_read_are_ones_own_and_tracked_as_they_are_left(group
 
 
 def test_models_that_are_made_again_and_again_leave_nothing_behind(group: Group) -> None:
-    check_nothing_is_left(lambda: Run(group, overlap=True).steps(0, 1, 2).distribution.plan.state(), collect=True)
+    check_nothing_is_left(lambda: Run(group, overlap=True).steps(0, 1, 2).synchronizer.plan.state(), collect=True)
 
 
 def test_impossible_graphs_are_refused(group: Group, tmp_path: Path) -> None:

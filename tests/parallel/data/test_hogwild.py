@@ -19,8 +19,8 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 pytestmark = pytest.mark.many_cases
 
@@ -114,9 +114,9 @@ def step_on_its_part(model: torch.nn.Module, optimizer: torch.optim.Optimizer, g
 
 def distributed(
     group: Group, model: torch.nn.Module, optimizer: torch.optim.Optimizer, locking: str
-) -> tuple[Plan, Distribution]:
+) -> tuple[Plan, Synchronizer]:
     plan = Plan.build(group, model, optimizer, Parallel(strategy="hogwild", locking=locking), bucket_bytes=100)
-    made = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    made = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     return plan, made
 
 
@@ -124,14 +124,14 @@ def distributed(
 def test_it_learns_and_counts_what_was_late(nodes: Group, locking: str) -> None:
     model = make_model(seed=nodes.rank)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    plan, distribution = distributed(nodes, model, optimizer, locking)
+    plan, synchronizer = distributed(nodes, model, optimizer, locking)
     before = np.mean([float(loss_of(make_model(), *learnable_batch(step)).detach()) for step in range(20)])
     steps = 15
     for first in (0, steps):
         for step in range(first, first + steps):
             time.sleep(0.003 * ((step + nodes.rank) % 3 == 0))
             step_on_its_part(model, optimizer, nodes, step)
-        with distribution.consensus():
+        with synchronizer.consensus():
             weights = nodes.comm.gather_objects(flat(model).numpy().tobytes())
             assert len(set(weights)) == 1
             after = np.mean([float(loss_of(model, *learnable_batch(step)).detach()) for step in range(20)])
@@ -149,13 +149,13 @@ def test_under_locks_the_weights_are_the_sum_of_all_changes(nodes: Group) -> Non
         for parameter in model.parameters():
             parameter.zero_()
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    _, distribution = distributed(nodes, model, optimizer, "shard")
+    _, synchronizer = distributed(nodes, model, optimizer, "shard")
     steps = 40
     for _ in range(steps):
         for parameter in model.parameters():
             parameter.grad = torch.full_like(parameter, -(1.0 + nodes.rank))
         optimizer.step()
-    with distribution.consensus():
+    with synchronizer.consensus():
         expected = steps * sum(range(1, nodes.size + 1))
         assert torch.equal(flat(model), torch.full_like(flat(model), expected))
 
@@ -166,11 +166,11 @@ def test_what_rounding_takes_from_copies_is_not_taken_from_the_weights(nodes: Gr
     model = torch.nn.Linear(8, 8, bias=False).bfloat16()
     torch.nn.init.ones_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    _, distribution = distributed(nodes, model, optimizer, "shard")
+    _, synchronizer = distributed(nodes, model, optimizer, "shard")
     for gradients in ((2**-8, -(2**-7)), (), ()):
         model.weight.grad = torch.full_like(model.weight, dict(enumerate(gradients)).get(nodes.rank, 0.0))
         optimizer.step()
-        with distribution.consensus():
+        with synchronizer.consensus():
             assert torch.equal(model.weight, torch.ones_like(model.weight))
 
 
@@ -181,7 +181,7 @@ def test_a_rank_that_is_alone_makes_its_own_steps(group: Group) -> None:
     model = make_model(seed=group.rank)
     optimizers.append(torch.optim.Adam(model.parameters(), lr=1e-2))
     locking = "shard" if group.size > 1 else "none"  # without locks, another rank that adds 0 may undo an update
-    _, distribution = distributed(group, model, optimizers[1], locking)
+    _, synchronizer = distributed(group, model, optimizers[1], locking)
     for step in range(5):
         optimizers[0].zero_grad()
         loss_of(oracle, *learnable_batch(step)).backward()
@@ -190,14 +190,14 @@ def test_a_rank_that_is_alone_makes_its_own_steps(group: Group) -> None:
         if group.rank == 0:
             loss_of(model, *learnable_batch(step)).backward()
         optimizers[1].step()
-    with distribution.consensus():
+    with synchronizer.consensus():
         torch.testing.assert_close(flat(model), flat(oracle), rtol=1e-9, atol=1e-12)
 
 
 def test_a_rank_that_is_stopped_holds_up_nobody(group: Group) -> None:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    plan, distribution = distributed(group, model, optimizer, "shard")
+    plan, synchronizer = distributed(group, model, optimizer, "shard")
     steps, pause = 8, 1.0
     started = time.monotonic()
     for step in range(steps):
@@ -208,7 +208,7 @@ def test_a_rank_that_is_stopped_holds_up_nobody(group: Group) -> None:
     took = group.comm.gather_objects(time.monotonic() - started)
     assert took[0] > pause
     assert all(seconds < pause for seconds in took[1:])
-    with distribution.consensus():
+    with synchronizer.consensus():
         assert plan.weight_sync.report()["staleness"]["max"] >= (steps - 2) * (group.size - 1)
 
 

@@ -20,8 +20,8 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 pytestmark = pytest.mark.many_cases
 
@@ -68,20 +68,20 @@ class World:
             put(model, weights)
 
 
-def train(group: Group, steps: int, optimizer: str = "sgd", **settings: object) -> tuple[torch.nn.Module, Distribution]:
+def train(group: Group, steps: int, optimizer: str = "sgd", **settings: object) -> tuple[torch.nn.Module, Synchronizer]:
     model = make_model(seed=group.rank)  # only rank 0 has the right weights to start from
     made = OPTIMIZERS[optimizer](model.parameters())
-    distribution = distributed(group, model, made, **settings)
+    synchronizer = distributed(group, model, made, **settings)
     for step in range(steps):
         step_on_its_part(model, made, group.size, group.rank, step)
-    return model, distribution
+    return model, synchronizer
 
 
 def distributed(
     group: Group, model: object, optimizer: object, *, bucket_bytes: int = 10**6, **settings: object
-) -> Distribution:
+) -> Synchronizer:
     plan = Plan.build(group, model, optimizer, Parallel(**settings), bucket_bytes=bucket_bytes)
-    return Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=lambda _: None)
+    return Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=lambda _: None)
 
 
 def check(group: Group, model: torch.nn.Module, expected: torch.Tensor) -> None:
@@ -121,14 +121,14 @@ def test_local_sgd_averages_every_so_many_steps(group: Group, optimizer: str) ->
 
 
 def test_intervals_grow(group: Group) -> None:
-    model, distribution = train(group, 11, strategy="local_sgd", sync_every=2, sync_growth=1.5)
+    model, synchronizer = train(group, 11, strategy="local_sgd", sync_every=2, sync_growth=1.5)
     world = World(group.size, "sgd")
     for step in range(11):
         world.step(step)
         if step + 1 in (2, 5, 9):  # 2, then round(3.0), then round(4.5) steps
             world.put(world.replicas.mean(0).expand(group.size, -1))
     check(group, model, world.replicas[group.rank])
-    assert distribution.plan.weight_sync.report() == {"num_averages": 3}
+    assert synchronizer.plan.weight_sync.report() == {"num_averages": 3}
 
 
 @pytest.mark.parametrize("optimizer", list(OPTIMIZERS))
@@ -179,7 +179,7 @@ def test_fragments_take_turns(group: Group) -> None:
 
 @pytest.mark.parametrize("sync_every", [1, 3])
 def test_averages_that_travel_while_the_next_step_is_made(group: Group, sync_every: int) -> None:
-    model, distribution = train(group, 8, strategy="local_sgd", sync_every=sync_every, overlap=True)
+    model, synchronizer = train(group, 8, strategy="local_sgd", sync_every=sync_every, overlap=True)
     world = World(group.size, "sgd")
     left: torch.Tensor | None = None
     for step in range(8):
@@ -188,13 +188,13 @@ def test_averages_that_travel_while_the_next_step_is_made(group: Group, sync_eve
             world.put(world.replicas + left.mean(0) - left)
         left = world.replicas if (step + 1) % sync_every == 0 else None
     check(group, model, world.replicas[group.rank])
-    with distribution.consensus():
+    with synchronizer.consensus():
         check(group, model, world.replicas.mean(0))
 
 
 def test_the_anchor_of_an_overlapped_average_moves_as_any(group: Group) -> None:
     settings = {"strategy": "diloco", "sync_every": 2, "outer_lr": 0.5, "outer_momentum": 0.8, "overlap": True}
-    model, distribution = train(group, 8, **settings, fragments=2)
+    model, synchronizer = train(group, 8, **settings, fragments=2)
     world = World(group.size, "sgd")
     anchor = world.anchor.detach().clone()
     velocity = torch.zeros_like(anchor)
@@ -211,20 +211,20 @@ def test_the_anchor_of_an_overlapped_average_moves_as_any(group: Group) -> None:
             world.put(now)
         left = HALVES[step % 2], world.replicas
     check(group, model, world.replicas[group.rank])
-    with distribution.consensus():
+    with synchronizer.consensus():
         assert alike(group, model)
 
 
 def test_consensus_is_the_mean_and_says_how_far_ranks_are_apart(group: Group) -> None:
-    model, distribution = train(group, 5, strategy="diloco", sync_every=3)
+    model, synchronizer = train(group, 5, strategy="diloco", sync_every=3)
     own = flat(model).clone()
     everybody = torch.stack([torch.from_numpy(its) for its in group.comm.gather_objects(own.numpy())])
-    with distribution.consensus():
+    with synchronizer.consensus():
         torch.testing.assert_close(flat(model), everybody.mean(0), rtol=1e-12, atol=1e-13)
         assert alike(group, model)
     assert torch.equal(flat(model), own)
     distance = float((everybody - everybody.mean(0)).square().sum(1).mean().sqrt())
-    assert distribution.plan.weight_sync.metrics() == {"consensus_distance": pytest.approx(distance, abs=1e-12)}
+    assert synchronizer.plan.weight_sync.metrics() == {"consensus_distance": pytest.approx(distance, abs=1e-12)}
     assert (distance > 1e-4) == (group.size > 1)
 
 
@@ -246,16 +246,16 @@ def test_steps_that_were_interrupted_are_the_same_bits(group: Group, settings: d
     whole, _ = train(group, 9, **settings, bucket_bytes=700)
     model = make_model()
     optimizer = OPTIMIZERS["sgd"](model.parameters())
-    distribution = distributed(group, model, optimizer, **settings, bucket_bytes=700)
+    synchronizer = distributed(group, model, optimizer, **settings, bucket_bytes=700)
     for step in range(9):
         if step in (cut, cut + 1):
-            state = copy.deepcopy(distribution.plan.state())
+            state = copy.deepcopy(synchronizer.plan.state())
             before = flat(model).clone()
             model = make_model()
             optimizer = OPTIMIZERS["sgd"](model.parameters())
-            distribution = distributed(group, model, optimizer, **settings, bucket_bytes=700)
+            synchronizer = distributed(group, model, optimizer, **settings, bucket_bytes=700)
             put(model, before)
-            distribution.plan.load_state(state)
+            synchronizer.plan.load_state(state)
         step_on_its_part(model, optimizer, group.size, group.rank, step)
     assert torch.equal(flat(model), flat(whole))
 
@@ -264,7 +264,7 @@ def test_weights_that_the_host_must_copy(group: Group) -> None:
     """As on a GPU: bfloat16 has no NumPy array. Ranks agree, and an interruption changes no bit."""
     settings = {"strategy": "diloco", "sync_every": 2, "overlap": True, "fragments": 2}
 
-    def make() -> tuple[torch.nn.Module, torch.optim.Optimizer, Distribution]:
+    def make() -> tuple[torch.nn.Module, torch.optim.Optimizer, Synchronizer]:
         model = make_model().bfloat16()
         optimizer = OPTIMIZERS["sgd"](model.parameters())
         return model, optimizer, distributed(group, model, optimizer, **settings)
@@ -275,18 +275,18 @@ def test_weights_that_the_host_must_copy(group: Group) -> None:
         torch.nn.functional.cross_entropy(model(inputs.bfloat16()), targets).backward()
         optimizer.step()
 
-    (whole, its, _), (model, optimizer, distribution) = make(), make()
+    (whole, its, _), (model, optimizer, synchronizer) = make(), make()
     for step in range(6):
         step_of(whole, its, step)
         if step == 3:
-            state, before = copy.deepcopy(distribution.plan.state()), flat(model).clone()
-            model, optimizer, distribution = make()
+            state, before = copy.deepcopy(synchronizer.plan.state()), flat(model).clone()
+            model, optimizer, synchronizer = make()
             put(model, before)
-            distribution.plan.load_state(state)
+            synchronizer.plan.load_state(state)
         step_of(model, optimizer, step)
     assert torch.equal(flat(model), flat(whole))
     assert not torch.equal(flat(model), flat(make_model().bfloat16()))
-    with distribution.consensus():
+    with synchronizer.consensus():
         everybody = group.comm.gather_objects(flat(model).float().numpy().tobytes())
     assert len(set(everybody)) == 1
 
@@ -337,11 +337,11 @@ def test_bytes_sent_are_those_of_an_all_reduce_in_each_interval(group: Group) ->
     metered = group.split(0)
     model = make_model()
     optimizer = OPTIMIZERS["adam"](model.parameters())
-    distribution = distributed(metered, model, optimizer, strategy="diloco", sync_every=4, overlap=True)
+    synchronizer = distributed(metered, model, optimizer, strategy="diloco", sync_every=4, overlap=True)
     before = metered.traffic.bytes_sent
     for step in range(8):
         step_on_its_part(model, optimizer, group.size, group.rank, step)
-    distribution.plan.state()  # the second average has come
+    synchronizer.plan.state()  # the second average has come
     sent = sum(group.comm.gather_objects(metered.traffic.bytes_sent - before))
     assert sent == 2 * 2 * (group.size - 1) * flat(model).numpy().nbytes
     metered.close()

@@ -21,8 +21,8 @@ from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.data.parameter_server import shards
 from hpctrain.parallel.data.parameter_server.server import Server
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 pytestmark = pytest.mark.many_cases
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
@@ -74,7 +74,7 @@ def test_synchronous_steps_equal_serial_steps(nodes: Group, optimizer_name: str,
         optimizer = OPTIMIZERS[optimizer_name](model.parameters())
         settings = Parallel(strategy="parameter_server", keys=keys, **placement)
         plan = Plan.build(nodes, model, optimizer, settings, bucket_bytes=bucket_bytes)
-        Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+        Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         for step in range(4):
             step_on_its_part(model, optimizer, plan.num_readers, nodes.rank, step)
         check_equal(nodes, model, serial_weights(optimizer_name, 4))
@@ -87,7 +87,7 @@ def test_synchronous_gradients_are_clipped_together(nodes: Group, keys: str) -> 
         model = make_model()
         optimizer = OPTIMIZERS["sgd"](model.parameters())
         plan = Plan.build(nodes, model, optimizer, Parallel(strategy="parameter_server", keys=keys, **placement))
-        Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.1, warn=pytest.fail)
+        Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.1, warn=pytest.fail)
         for step in range(3):
             step_on_its_part(model, optimizer, plan.num_readers, nodes.rank, step)
         check_equal(nodes, model, serial_weights("sgd", 3, clip=0.1), rtol=1e-5)  # torch adds 1e-6 to the norm
@@ -138,11 +138,11 @@ def test_parameters_without_a_gradient_are_left_alone(group: Group, consistency:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5)
     settings = Parallel(strategy="parameter_server", num_servers=group.size, consistency=consistency)
     plan = Plan.build(group, model, optimizer, settings)
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=lambda text: None)
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=lambda text: None)
     before = [its.detach().clone() for its in model[0].parameters()]
     model[0].bias.requires_grad_(False)
     step_on_its_part(model, optimizer, plan.num_readers, group.rank, 0)
-    with distribution.consensus():
+    with synchronizer.consensus():
         assert torch.equal(unused.detach(), torch.ones(9, dtype=torch.float64))
         assert [torch.equal(*its) for its in zip(model[0].parameters(), before, strict=True)] == [False, True]
 
@@ -188,12 +188,12 @@ def test_layers_of_our_own(group: Group, keys: str) -> None:
         train_layers(serial, optimizer, steps, slice(None), 1 / SAMPLES)
         model, its = make_layers()
         plan = Plan.build(group, model, its, Parallel(strategy="parameter_server", num_servers=number, keys=keys))
-        distribution = Distribution(plan, model, its, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+        synchronizer = Synchronizer(plan, model, its, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         if saved:
-            distribution.load_full_state(saved)
+            synchronizer.load_full_state(saved)
         train_layers(model, its, steps, mine, scale)
         assert not any(np.size(array) for name, array in its.state_dict().items() if name != "step")  # servers keep it
-        saved = SavedState.of(group, distribution)
+        saved = SavedState.of(group, synchronizer)
         weights = {name: parameter.value for name, parameter in model.named_parameters()}
         wanted = {f"model/{name}": parameter.value for name, parameter in serial.named_parameters()}
         wanted |= {f"optimizer/{name}": array for name, array in optimizer.state_dict().items()}
@@ -226,7 +226,7 @@ def test_what_compression_leaves_out_comes_later(group: Group, keys: str, compre
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         chosen = Parallel(strategy="parameter_server", keys=keys, **settings, **placement)
         plan = Plan.build(group, model, optimizer, chosen, seed=3)
-        Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+        Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         before = [parameter.detach().clone() for parameter in model.parameters()]
         for _ in range(steps):
             optimizer.zero_grad()
@@ -247,11 +247,11 @@ def test_errors_of_compression_and_state_go_on_where_they_were(group: Group) -> 
     """By value: five steps are two and three."""
     settings = Parallel(strategy="parameter_server", num_servers=group.size, keys="hash", compression="top_k")
 
-    def make() -> tuple[torch.nn.Module, torch.optim.Optimizer, Distribution]:
+    def make() -> tuple[torch.nn.Module, torch.optim.Optimizer, Synchronizer]:
         model = make_model()
         optimizer = OPTIMIZERS["adam"](model.parameters())
         plan = Plan.build(group, model, optimizer, settings)
-        return model, optimizer, Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+        return model, optimizer, Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=print)
 
     def steps(model: torch.nn.Module, optimizer: torch.optim.Optimizer, numbers: range) -> None:
         for step in numbers:
@@ -259,13 +259,13 @@ def test_errors_of_compression_and_state_go_on_where_they_were(group: Group) -> 
 
     whole, optimizer, _ = make()
     steps(whole, optimizer, range(5))
-    first, optimizer, distribution = make()
+    first, optimizer, synchronizer = make()
     steps(first, optimizer, range(2))
-    errors = {name: np.array(array) for name, array in distribution.plan.state().items()}
-    saved = SavedState.of(group, distribution)
-    second, optimizer, distribution = make()
-    distribution.load_full_state(saved)
-    distribution.plan.load_state(errors)
+    errors = {name: np.array(array) for name, array in synchronizer.plan.state().items()}
+    saved = SavedState.of(group, synchronizer)
+    second, optimizer, synchronizer = make()
+    synchronizer.load_full_state(saved)
+    synchronizer.plan.load_state(errors)
     steps(second, optimizer, range(2, 5))
     for found, expected in zip(second.parameters(), whole.parameters(), strict=True):
         assert torch.equal(found.detach(), expected.detach())
@@ -282,13 +282,13 @@ def test_state_goes_on_with_other_servers_and_without(group: Group, optimizer_na
         model = make_model()
         optimizer = OPTIMIZERS[optimizer_name](model.parameters())
         plan = Plan.build(group, model, optimizer, Parallel(**settings), bucket_bytes=300)
-        distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+        synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         if saved:
-            distribution.load_full_state(saved)
+            synchronizer.load_full_state(saved)
         for _ in range(2 if settings["strategy"] == "parameter_server" else 1):
             step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
             step += 1
-        saved = SavedState.of(group, distribution)
+        saved = SavedState.of(group, synchronizer)
     assert step == 5
     check_equal(group, model, serial_weights(optimizer_name, 5))
 
@@ -311,12 +311,12 @@ def test_an_optimizer_that_looks_at_whole_parameters_is_refused(group: Group) ->
 
 
 def make_asynchronous(group: Group, lr: float = 0.05, momentum: float = 0.0, **settings: object) -> tuple:
-    """Model, optimizer, plan and distribution of a small job. Momentum makes late updates count for more."""
+    """Model, optimizer, plan and synchronizer of a small job. Momentum makes late updates count for more."""
     model = make_model(seed=group.rank)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=momentum, weight_decay=1e-2)
     chosen = Parallel(strategy="parameter_server", **{"consistency": "asynchronous", **settings})
     plan = Plan.build(group, model, optimizer, chosen, bucket_bytes=100)
-    told = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    told = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     return model, optimizer, plan, told
 
 
@@ -339,13 +339,13 @@ def test_asynchronous_steps_learn_and_the_bound_holds(group: Group, settings: di
     """Some ranks are slow, another one in each step; ranks meet twice."""
     steps = 12
     for placement in placements(group.size):
-        model, optimizer, plan, distribution = make_asynchronous(group, **settings, **placement, keys=keys)
+        model, optimizer, plan, synchronizer = make_asynchronous(group, **settings, **placement, keys=keys)
         before = loss_everywhere(group, make_model())
         for first in (0, steps):
             for step in range(first, first + steps):
                 time.sleep(0.004 * ((step + group.rank) % 3 == 0))
                 step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-            with distribution.consensus():
+            with synchronizer.consensus():
                 assert loss_everywhere(group, model) < before
         staleness = plan.weight_sync.report()["staleness"]
         num_updates = 2 * steps * plan.num_readers * placement["num_servers"]
@@ -362,10 +362,10 @@ def test_one_worker_makes_the_steps_of_one_process(group: Group) -> None:
     """Whatever the number of servers: nobody else changes the weights, so nothing is stale."""
     others = {"num_servers": group.size - 1, "dedicated_servers": True, "keys": "hash"}
     settings = others if group.size > 1 else {}
-    model, optimizer, plan, distribution = make_asynchronous(group, lr=0.1, momentum=0.9, **settings)
+    model, optimizer, plan, synchronizer = make_asynchronous(group, lr=0.1, momentum=0.9, **settings)
     for step in range(4):
         step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-    with distribution.consensus():
+    with synchronizer.consensus():
         check_equal(group, model, serial_weights("sgd", 4))
 
 
@@ -374,10 +374,10 @@ def test_each_worker_clips_its_own_gradient(group: Group) -> None:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     plan = Plan.build(group, model, optimizer, Parallel(strategy="parameter_server", consistency="asynchronous"))
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=1e-3, warn=pytest.fail)
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=1e-3, warn=pytest.fail)
     before = torch.cat([parameter.detach().reshape(-1).clone() for parameter in model.parameters()])
     step_on_its_part(model, optimizer, plan.num_readers, group.rank, 0)
-    with distribution.consensus():
+    with synchronizer.consensus():
         moved = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()]) - before
     assert 0 < float(moved.norm()) <= 1e-3 * group.size * (1 + 1e-9)
 
@@ -396,14 +396,14 @@ def test_every_push_is_applied_once(group: Group, compression: str) -> None:
         compression_ratio=0.5 if compression == "top_k" else 0.01,
     )
     plan = Plan.build(group, model, optimizer, settings)
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     before = model.weight.detach().clone()
     steps = 10
     for _ in range(steps):
         model.bias.grad = torch.zeros(40, dtype=torch.float64)
         model.weight.grad = torch.full((40, 64), 1.0 + group.rank, dtype=torch.float64)
         optimizer.step()
-    with distribution.consensus():
+    with synchronizer.consensus():
         moved = (before - model.weight.detach()).numpy()
     meant = steps * sum(1.0 + rank for rank in range(group.size))
     if compression == "top_k":  # what is still owed is less than three gradients
@@ -418,7 +418,7 @@ def test_a_worker_that_is_stopped_holds_up_nobody(group: Group, dedicated: bool)
     if dedicated and group.size < 3:
         return
     placement = {"num_servers": 1, "dedicated_servers": dedicated}
-    model, optimizer, plan, distribution = make_asynchronous(group, **placement)
+    model, optimizer, plan, synchronizer = make_asynchronous(group, **placement)
     steps, pause = 8, 1.5
     started = time.monotonic()
     for step in range(steps):
@@ -430,7 +430,7 @@ def test_a_worker_that_is_stopped_holds_up_nobody(group: Group, dedicated: bool)
     assert took[0] > pause
     others = [took[worker] for worker in range(1, plan.num_readers)]
     assert all(seconds < pause for seconds in others)
-    with distribution.consensus():
+    with synchronizer.consensus():
         staleness = plan.weight_sync.report()["staleness"]
     assert staleness["max"] >= (steps - 2) * (plan.num_readers - 1)
     assert staleness["in_clocks"]["max"] >= steps - 3 or plan.num_readers == 1
@@ -438,14 +438,14 @@ def test_a_worker_that_is_stopped_holds_up_nobody(group: Group, dedicated: bool)
 
 def test_a_step_that_is_skipped_holds_up_nobody(group: Group) -> None:
     """With no staleness at all, all wait for all: also for who drops each of its steps."""
-    model, optimizer, plan, distribution = make_asynchronous(group, consistency="bounded", max_staleness=0)
+    model, optimizer, plan, synchronizer = make_asynchronous(group, consistency="bounded", max_staleness=0)
     for step in range(4):
         if group.rank == 0:
             optimizer.zero_grad()
-            distribution.drop_step()
+            synchronizer.drop_step()
         else:
             step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-    with distribution.consensus():
+    with synchronizer.consensus():
         assert sum(plan.weight_sync.report()["staleness"]["histogram"]) == 4 * (group.size - 1)
 
 

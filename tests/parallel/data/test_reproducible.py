@@ -18,8 +18,8 @@ from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 pytestmark = pytest.mark.many_cases
 
@@ -108,7 +108,7 @@ def torch_weights(group: Group, num_micro_batches: int, bucket_bytes: int) -> by
     model = torch.nn.Sequential(*layers)
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
     plan = Plan.build(group, model, optimizer, micro_batches=num_micro_batches, bucket_bytes=bucket_bytes)
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.3, warn=pytest.fail)
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.3, warn=pytest.fail)
     for step in range(6):
         random = np.random.default_rng(step)
         samples = SAMPLES[step % 3]
@@ -120,7 +120,7 @@ def torch_weights(group: Group, num_micro_batches: int, bucket_bytes: int) -> by
                 loss = torch.nn.functional.cross_entropy(outputs, torch.tensor(targets[cut]), reduction="sum")
                 (loss * (plan.accumulation.loss_scale / samples)).backward()
         if step == 4:
-            distribution.drop_step()
+            synchronizer.drop_step()
         else:
             optimizer.step()
     return b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
@@ -132,7 +132,7 @@ def numpy_weights(group: Group, num_micro_batches: int) -> bytes:
     model = build_nn(settings, np, input_shape=(1, 6, 6), num_outputs=3, seed=0, dtype="float32")
     optimizer = Adam(model.named_parameters(), lr=1e-2)
     plan = Plan.build(group, model, optimizer, micro_batches=num_micro_batches)
-    Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.3, warn=pytest.fail)
+    Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.3, warn=pytest.fail)
     for step in range(6):
         random = np.random.default_rng(step)
         samples = SAMPLES[step % 3]
@@ -188,7 +188,7 @@ def test_what_depends_on_who_has_seen_which_sample_is_refused(group: Group) -> N
     optimizer = torch.optim.SGD(model.parameters())
     plan = Plan.build(group, model, optimizer, micro_batches=4)
     with pytest.raises(hpctrain.ModelError, match=r"BatchNorm .* use GroupNorm or LayerNorm"):
-        Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+        Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     if group.size > 1:
         check_own_buffer(group)
     plan = Plan.build(group, model, optimizer, micro_batches=4)

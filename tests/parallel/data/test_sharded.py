@@ -24,8 +24,8 @@ from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import BackwardReduceScatter
 from hpctrain.parallel.data.weight_partition import Shards
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 pytestmark = pytest.mark.many_cases
@@ -69,12 +69,12 @@ def serial(optimizer_name: str, steps: int, clip: float = 0.0) -> tuple[torch.nn
     return train_serially(make_model(), OPTIMIZERS[optimizer_name], steps, clip)
 
 
-def check_equal(distribution: Distribution, model: torch.nn.Module, expected: torch.nn.Module) -> None:
-    with distribution.consensus():
+def check_equal(synchronizer: Synchronizer, model: torch.nn.Module, expected: torch.nn.Module) -> None:
+    with synchronizer.consensus():
         for parameter, other in zip(model.parameters(), expected.parameters(), strict=True):
             torch.testing.assert_close(parameter.detach(), other.detach(), rtol=1e-11, atol=1e-12)
         weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
-    assert len(set(distribution.plan.world.comm.gather_objects(weights))) == 1
+    assert len(set(synchronizer.plan.world.comm.gather_objects(weights))) == 1
 
 
 def distribute(
@@ -86,15 +86,15 @@ def distribute(
     clip_norm: float = 0.0,
     warn: Callable[[str], None] = pytest.fail,
     **settings: Any,
-) -> Distribution:
+) -> Synchronizer:
     way = {"strategy": "central"} if shard == "central" else {"shard": shard}
     plan = Plan.build(group, model, optimizer, load_parallel(way), **settings)
-    return Distribution(plan, model, optimizer, read_gradients=False, clip_norm=clip_norm, warn=warn)
+    return Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=clip_norm, warn=warn)
 
 
 def distributed(
     group: Group, optimizer_name: str, shard: str, **settings: Any
-) -> tuple[torch.nn.Module, torch.optim.Optimizer, Distribution]:
+) -> tuple[torch.nn.Module, torch.optim.Optimizer, Synchronizer]:
     model = make_model(seed=group.rank)  # only rank 0 has the right weights to start from
     optimizer = OPTIMIZERS[optimizer_name](model.parameters())
     return model, optimizer, distribute(group, model, optimizer, shard, **settings)
@@ -104,21 +104,21 @@ def distributed(
 @pytest.mark.parametrize("optimizer_name", list(OPTIMIZERS))
 @pytest.mark.parametrize("bucket_bytes", [1, 2000, 10**6])
 def test_steps_equal_serial_steps(nodes: Group, shard: str, optimizer_name: str, bucket_bytes: int) -> None:
-    model, optimizer, distribution = distributed(nodes, optimizer_name, shard, bucket_bytes=bucket_bytes)
+    model, optimizer, synchronizer = distributed(nodes, optimizer_name, shard, bucket_bytes=bucket_bytes)
     train(nodes, model, optimizer, range(5))
-    check_equal(distribution, model, serial(optimizer_name, 5)[0])
+    check_equal(synchronizer, model, serial(optimizer_name, 5)[0])
 
 
 @each_shard
 def test_clipping_is_that_of_the_whole_gradient(nodes: Group, shard: str) -> None:
-    model, optimizer, distribution = distributed(nodes, "sgd", shard, clip_norm=0.1, bucket_bytes=1000)
+    model, optimizer, synchronizer = distributed(nodes, "sgd", shard, clip_norm=0.1, bucket_bytes=1000)
     train(nodes, model, optimizer, range(3))
-    check_equal(distribution, model, serial("sgd", 3, clip=0.1)[0])
+    check_equal(synchronizer, model, serial("sgd", 3, clip=0.1)[0])
 
 
 @each_shard
 def test_gradients_accumulate(nodes: Group, shard: str) -> None:
-    model, optimizer, distribution = distributed(nodes, "adam", shard, accumulate_batches=2, bucket_bytes=1000)
+    model, optimizer, synchronizer = distributed(nodes, "adam", shard, accumulate_batches=2, bucket_bytes=1000)
     mine = block(SAMPLES, nodes.size, nodes.rank)
     for step in range(3):
         optimizer.zero_grad()
@@ -127,22 +127,22 @@ def test_gradients_accumulate(nodes: Group, shard: str) -> None:
             share = len(inputs[half]) / len(inputs)
             (loss_of(model, inputs[half], targets[half]) * share).backward()
         optimizer.step()
-    check_equal(distribution, model, serial("adam", 3)[0])
+    check_equal(synchronizer, model, serial("adam", 3)[0])
 
 
 @each_shard
 def test_ranks_without_samples_take_part(nodes: Group, shard: str) -> None:
     """The last rank has all of them. The others make no pass, though two are a step, or one that comes to nothing."""
-    model, optimizer, distribution = distributed(nodes, "adam", shard, accumulate_batches=2, bucket_bytes=1000)
+    model, optimizer, synchronizer = distributed(nodes, "adam", shard, accumulate_batches=2, bucket_bytes=1000)
     for step in range(3):
         optimizer.zero_grad()
         if nodes.rank == nodes.size - 1:
             inputs, targets = global_batch(step)
             (loss_of(model, inputs, targets) * nodes.size).backward()
-        elif distribution.plan.weight_sync.passes_are_collective:
+        elif synchronizer.plan.weight_sync.passes_are_collective:
             (loss_of(model, *global_batch(0)) * 0).backward()
         optimizer.step()
-    check_equal(distribution, model, serial("adam", 3)[0])
+    check_equal(synchronizer, model, serial("adam", 3)[0])
 
 
 @pytest.mark.mpi(min_size=2)
@@ -183,7 +183,7 @@ def test_parameters_without_gradient_and_frozen_ones_stay_as_they_are(
         for one in (model, expected)
     ]
     told: list[str] = []
-    distribution = distribute(nodes, model, optimizers[0], shard, bucket_bytes=bucket_bytes, warn=told.append)
+    synchronizer = distribute(nodes, model, optimizers[0], shard, bucket_bytes=bucket_bytes, warn=told.append)
     for _ in range(3):
         optimizers[0].zero_grad()
         loss(model, nodes.rank).backward()
@@ -192,7 +192,7 @@ def test_parameters_without_gradient_and_frozen_ones_stay_as_they_are(
         optimizers[1].zero_grad()
         (sum(loss(expected, rank) for rank in range(nodes.size)) / nodes.size).backward()
         optimizers[1].step()
-    check_equal(distribution, model, expected)
+    check_equal(synchronizer, model, expected)
     assert any("branches.2.weight" in text and "on any rank" in text for text in told) == (nodes.rank == 0)
 
 
@@ -210,13 +210,13 @@ def test_state_is_kept_by_its_owner_alone(apart: Group) -> None:
 @pytest.mark.parametrize("shard", ["optimizer", "gradients"])
 def test_a_node_has_one_copy_of_the_weights_and_gets_the_rest_once(nodes: Group, shard: str) -> None:
     """Where ranks of several nodes share memory: each owner sends its block to the owners of its slice elsewhere."""
-    model, optimizer, distribution = distributed(nodes, "sgd", shard, bucket_bytes=10**6)
+    model, optimizer, synchronizer = distributed(nodes, "sgd", shard, bucket_bytes=10**6)
     train(nodes, model, optimizer, range(1))
-    (bucket,) = distribution._trainable.buckets
+    (bucket,) = synchronizer._trainable.buckets
     nodes.barrier()
-    traffic = distribution.plan.world.traffic
+    traffic = synchronizer.plan.world.traffic
     before = traffic.bytes_sent
-    distribution.plan.weight_sync.after_step()
+    synchronizer.plan.weight_sync.after_step()
     sent = sum(nodes.comm.gather_objects(traffic.bytes_sent - before))
     assert sent == (nodes.num_nodes - 1) * bucket.weights.numel() * bucket.weights.itemsize
     nodes.barrier()
@@ -246,23 +246,23 @@ def _elements_during_step(model: torch.nn.Module, optimizer: torch.optim.Optimiz
 def test_state_dict_is_whole_on_rank_0_and_goes_on_in_any_other_way(
     nodes: Group, shard: str, optimizer_name: str
 ) -> None:
-    model, optimizer, distribution = distributed(nodes, optimizer_name, shard, bucket_bytes=1000)
+    model, optimizer, synchronizer = distributed(nodes, optimizer_name, shard, bucket_bytes=1000)
     train(nodes, model, optimizer, range(3))
     expected, expected_optimizer = serial(optimizer_name, 3)
     state = copy.deepcopy(optimizer.state_dict())
     if nodes.rank == 0:
         torch.testing.assert_close(state["state"], expected_optimizer.state_dict()["state"], rtol=1e-10, atol=1e-14)
     train(nodes, model, optimizer, range(3, 5))
-    check_equal(distribution, model, serial(optimizer_name, 5)[0])
+    check_equal(synchronizer, model, serial(optimizer_name, 5)[0])
 
     whole = nodes.comm.gather_objects(state)[0]
-    model, optimizer, distribution = distributed(nodes, optimizer_name, shard, bucket_bytes=300)
+    model, optimizer, synchronizer = distributed(nodes, optimizer_name, shard, bucket_bytes=300)
     nodes.barrier()
-    with distribution.consensus():
+    with synchronizer.consensus():
         model.load_state_dict(expected.state_dict())
     optimizer.load_state_dict(whole)
     train(nodes, model, optimizer, range(3, 5))
-    check_equal(distribution, model, serial(optimizer_name, 5)[0])
+    check_equal(synchronizer, model, serial(optimizer_name, 5)[0])
 
 
 def test_gradients_that_are_sharded_cannot_be_read(nodes: Group) -> None:
@@ -368,7 +368,7 @@ def nn_weights(
     seed = group.rank if group else 0
     model = build_nn(model_settings, np, input_shape=shape, num_outputs=3, seed=seed, dtype="float64")
     optimizer = build_optimizer(OptimizerSettings(name=optimizer_name, lr=0.05), model.named_parameters())
-    distribution = distribute(group, model, optimizer, shard, **settings) if group else None
+    synchronizer = distribute(group, model, optimizer, shard, **settings) if group else None
     mine = block(SAMPLES, group.size, group.rank) if group else slice(None)
     for step in range(3):
         random = np.random.default_rng(step)
@@ -379,8 +379,8 @@ def nn_weights(
         _, gradient, _ = cross_entropy(np, model.forward(inputs[mine]), targets[mine])
         model.backward(gradient * ((group.size if group else 1) / SAMPLES))
         optimizer.step()
-        if step == 1 and group and distribution:
-            distribution.load_full_state(SavedState.of(group, distribution))
+        if step == 1 and group and synchronizer:
+            synchronizer.load_full_state(SavedState.of(group, synchronizer))
     return {name: parameter.value.copy() for name, parameter in model.named_parameters()}
 
 
@@ -402,23 +402,23 @@ def test_a_weight_of_two_layers_of_our_own(nodes: Group, shard: str, bucket_byte
         np.testing.assert_allclose(found[name], expected, rtol=1e-10, atol=1e-12)
 
 
-def mixed(group: Group, shard: str, precision: str, **settings: Any) -> tuple[torch.nn.Module, Distribution]:
+def mixed(group: Group, shard: str, precision: str, **settings: Any) -> tuple[torch.nn.Module, Synchronizer]:
     """A model of float32, distributed to compute in 16 bits, after three steps."""
     model = make_model(seed=group.rank, dtype=torch.float32)
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
-    distribution = distribute(group, model, optimizer, shard, precision=precision, **settings)
-    mixed_steps(group, model, optimizer, distribution, range(3))
-    return model, distribution
+    synchronizer = distribute(group, model, optimizer, shard, precision=precision, **settings)
+    mixed_steps(group, model, optimizer, synchronizer, range(3))
+    return model, synchronizer
 
 
-def weights_of(model: torch.nn.Module, distribution: Distribution) -> list[torch.Tensor]:
+def weights_of(model: torch.nn.Module, synchronizer: Synchronizer) -> list[torch.Tensor]:
     """As the model computes with them. All ranks."""
-    with distribution.consensus():
+    with synchronizer.consensus():
         return [parameter.detach().clone() for parameter in model.parameters()]
 
 
 def mixed_steps(
-    group: Group, model: torch.nn.Module, optimizer: torch.optim.Optimizer, distribution: Distribution, steps: range
+    group: Group, model: torch.nn.Module, optimizer: torch.optim.Optimizer, synchronizer: Synchronizer, steps: range
 ) -> None:
     mine = block(SAMPLES, group.size, group.rank)
     kind = next(model.parameters()).dtype
@@ -426,24 +426,24 @@ def mixed_steps(
         inputs, targets = global_batch(step, torch.float32)
         optimizer.zero_grad()
         loss = torch.nn.functional.cross_entropy(model(inputs[mine].to(kind)).float(), targets[mine])
-        (loss * distribution.plan.precision.loss_scale).backward()
+        (loss * synchronizer.plan.precision.loss_scale).backward()
         optimizer.step()
 
 
 @pytest.mark.parametrize("shard", ["none", *SHARDS])
 @pytest.mark.parametrize("precision", ["bf16_mixed", "fp16_mixed"])
 def test_mixed_precision_updates_weights_of_32_bits(nodes: Group, shard: str, precision: str) -> None:
-    model, distribution = mixed(nodes, shard, precision, bucket_bytes=500)
+    model, synchronizer = mixed(nodes, shard, precision, bucket_bytes=500)
     dtype = torch.bfloat16 if precision == "bf16_mixed" else torch.float16
     assert {parameter.dtype for parameter in model.parameters()} == {dtype}
-    computing = weights_of(model, distribution)
+    computing = weights_of(model, synchronizer)
     expected = make_model(dtype=torch.float32)
     optimizer = torch.optim.Adam(expected.parameters(), lr=1e-2)
     for step in range(3):
         optimizer.zero_grad()
         loss_of(expected, *global_batch(step, torch.float32)).backward()
         optimizer.step()
-    saved = SavedState.of(nodes, distribution)
+    saved = SavedState.of(nodes, synchronizer)
     masters = [torch.from_numpy(saved.values[f"model/{name}"]) for name, _ in model.named_parameters()]
     assert {master.dtype for master in masters} == {torch.float32}
     for master, rounded, full in zip(masters, computing, expected.parameters(), strict=True):
@@ -452,48 +452,48 @@ def test_mixed_precision_updates_weights_of_32_bits(nodes: Group, shard: str, pr
         assert not torch.equal(master, rounded.float())
     bits = b"".join(weights.view(torch.int16).numpy().tobytes() for weights in computing)
     assert len(set(nodes.comm.gather_objects(bits))) == 1
-    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, distribution), computing, strict=True))
+    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, synchronizer), computing, strict=True))
 
 
 @pytest.mark.parametrize("shard", ["none", *SHARDS])
 def test_masters_and_state_are_loaded_as_they_were_saved(nodes: Group, shard: str) -> None:
-    model, distribution = mixed(nodes, shard, "bf16_mixed")
-    optimizer = distribution.optimizers[0]
-    saved = SavedState.of(nodes, distribution)
-    mixed_steps(nodes, model, optimizer, distribution, range(3, 5))
-    expected = weights_of(model, distribution)
-    distribution.load_full_state(saved)
-    mixed_steps(nodes, model, optimizer, distribution, range(3, 5))
-    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, distribution), expected, strict=True))
+    model, synchronizer = mixed(nodes, shard, "bf16_mixed")
+    optimizer = synchronizer.optimizers[0]
+    saved = SavedState.of(nodes, synchronizer)
+    mixed_steps(nodes, model, optimizer, synchronizer, range(3, 5))
+    expected = weights_of(model, synchronizer)
+    synchronizer.load_full_state(saved)
+    mixed_steps(nodes, model, optimizer, synchronizer, range(3, 5))
+    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, synchronizer), expected, strict=True))
 
 
 def test_a_state_that_a_loop_loads_is_of_32_bits(nodes: Group) -> None:
-    model, distribution = mixed(nodes, "none", "bf16_mixed")
-    (optimizer,) = distribution.optimizers
+    model, synchronizer = mixed(nodes, "none", "bf16_mixed")
+    (optimizer,) = synchronizer.optimizers
     saved = copy.deepcopy(optimizer.state_dict())
     optimizer.load_state_dict(saved)
     torch.testing.assert_close(optimizer.state_dict(), saved, rtol=0, atol=0)
-    mixed_steps(nodes, model, optimizer, distribution, range(3, 5))
+    mixed_steps(nodes, model, optimizer, synchronizer, range(3, 5))
     assert {its.dtype for kept in optimizer.state.values() for its in kept.values()} == {torch.float32}
 
 
 @pytest.mark.parametrize("shard", ["none", "central", *SHARDS])
 def test_an_overflow_on_one_rank_skips_the_step_on_all_and_halves_the_scale(nodes: Group, shard: str) -> None:
-    model, distribution = mixed(nodes, shard, "fp16_mixed")
-    optimizer = distribution.optimizers[0]
-    precision = distribution.plan.precision
+    model, synchronizer = mixed(nodes, shard, "fp16_mixed")
+    optimizer = synchronizer.optimizers[0]
+    precision = synchronizer.plan.precision
     scale = precision.loss_scale
-    before = weights_of(model, distribution)
+    before = weights_of(model, synchronizer)
     optimizer.zero_grad()
     inputs, targets = global_batch(0, torch.float32)
     loss = torch.nn.functional.cross_entropy(model(inputs.half()).float(), targets)
     (loss * (float("inf") if nodes.rank == nodes.size - 1 else scale)).backward()
     optimizer.step()
-    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, distribution), before, strict=True))
+    assert all(torch.equal(now, then) for now, then in zip(weights_of(model, synchronizer), before, strict=True))
     assert precision.loss_scale == scale / 2
     assert precision.report()["steps_skipped_by_overflow"] == 1
-    mixed_steps(nodes, model, optimizer, distribution, range(1))
-    after = weights_of(model, distribution)
+    mixed_steps(nodes, model, optimizer, synchronizer, range(1))
+    after = weights_of(model, synchronizer)
     assert not any(torch.equal(now, then) for now, then in zip(after, before, strict=True))
     assert all(weights.isfinite().all() for weights in after)
 
@@ -518,7 +518,7 @@ def transformer_weights(group: Group, shard: str, recompute: bool) -> list[torch
     if recompute:
         recompute_activations(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    distribution = distribute(group, model, optimizer, shard, bucket_bytes=2000)
+    synchronizer = distribute(group, model, optimizer, shard, bucket_bytes=2000)
     mine = block(SAMPLES, group.size, group.rank)
     for step in range(3):
         random = np.random.default_rng(step)
@@ -526,7 +526,7 @@ def transformer_weights(group: Group, shard: str, recompute: bool) -> list[torch
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(tokens).flatten(0, 1), targets.flatten()).backward()
         optimizer.step()
-    return weights_of(model, distribution)
+    return weights_of(model, synchronizer)
 
 
 @pytest.mark.parametrize("shard", ["gradients", "parameters"])

@@ -15,7 +15,7 @@ from torch.nn import functional
 
 import hpctrain
 from hpctrain import Group, classes, column, divided, row, split
-from hpctrain.parallel.registry import distribution_of
+from hpctrain.parallel.registry import synchronizer_of
 
 TOKENS, CLIP_NORM = 7, 0.05
 BATCHES = ((5, 20), (1, 24), (3, 20))
@@ -163,7 +163,7 @@ def train(group: Group, case: Case, dropout: float = 0.0, **settings: Any) -> Tr
         inputs, targets = case.inputs(*size)[number::count], case.targets(*size)[number::count]
         losses.append(hpctrain.forward_backward(model, case.loss, inputs, targets))
         optimizer.step()
-        norms.append(distribution_of(model, "train()").gradient_norm)
+        norms.append(synchronizer_of(model, "train()").gradient_norm)
     with hpctrain.consensus(model):
         state = group.comm.gather_objects({name: x.clone() for name, x in model.state_dict().items()})[0]
     hpctrain.close(model)

@@ -22,8 +22,8 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.collectives import nodes as nodes_module
 from hpctrain.layout.blocks import block
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 
 STRATEGIES = {
     "node_shared": {"strategy": "all_reduce", "gradient_sync": "node_shared"},
@@ -494,13 +494,13 @@ def test_a_dropped_step_leaves_no_trace(nodes: Group) -> None:
     model = make_model()
     optimizer = OPTIMIZERS["adam"](model.parameters())
     plan = Plan.build(nodes, model, optimizer, bucket_bytes=200)
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
     for step in range(6):
         optimizer.zero_grad()
         if step % 2 and (nodes.size == 1 or nodes.rank):  # rank 0 has an empty batch in the steps that are dropped
             (loss_of(model, *global_batch(step)) * float("nan")).backward()
         if step % 2:
-            distribution.drop_step()
+            synchronizer.drop_step()
         else:
             loss_of(model, *global_batch(step // 2)).backward()
             optimizer.step()

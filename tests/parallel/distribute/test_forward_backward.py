@@ -18,7 +18,7 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CommunicationError
-from hpctrain.parallel.registry import distribution_of
+from hpctrain.parallel.registry import synchronizer_of
 
 summed = partial(cross_entropy, reduction="sum")
 
@@ -208,7 +208,7 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
     model, optimizer = hpctrain.distribute(model.eval(), optimizer, group=apart, clip_norm=0.5, **stages)
     expected = train(alone, *serial)
     np.testing.assert_allclose(train(apart, model, optimizer), expected, rtol=1e-12)
-    found, wanted = distribution_of(model, ""), distribution_of(serial[0], "")
+    found, wanted = synchronizer_of(model, ""), synchronizer_of(serial[0], "")
     assert found.gradient_norm == pytest.approx(wanted.gradient_norm, rel=1e-12)
     assert sum(its.grad is not None for its in model.parameters()) <= 1  # the placeholder, until zero_grad()
     if shard == "parameters":
@@ -221,7 +221,7 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
             np.testing.assert_allclose(parameter.detach(), weights[name].detach(), rtol=1e-10, atol=1e-13)
     saved, later = SavedState.of(apart, found), make()
     hpctrain.distribute(later[0].eval(), later[1], group=apart, read_gradients=False, clip_norm=0.5)
-    distribution_of(later[0], "").load_full_state(saved)
+    synchronizer_of(later[0], "").load_full_state(saved)
     losses = [train(apart, *its) for its in (later, (model, optimizer))]
     np.testing.assert_allclose(losses, [train(alone, *serial)] * 2, rtol=1e-11)
     hpctrain.close(model)

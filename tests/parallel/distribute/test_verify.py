@@ -16,8 +16,8 @@ from hpctrain.job.settings import Parallel
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.verify import Verification
 
 pytestmark = pytest.mark.many_cases
@@ -58,7 +58,7 @@ class Training:
             micro_batches=micro_batches,
             bucket_bytes=10_000,
         )
-        self.distribution = Distribution(
+        self.synchronizer = Synchronizer(
             self.plan, self.model, self.optimizer, read_gradients=False, clip_norm=0.0, warn=self.told.append
         )
 
@@ -71,7 +71,7 @@ class Training:
             self.optimizer.step()
 
     def compare(self) -> None:
-        verification = Verification(self.plan, self.distribution._trainable, self.told.append)
+        verification = Verification(self.plan, self.synchronizer._trainable, self.told.append)
         verification.after_step()  # not due yet
         verification.after_step()
 
@@ -82,7 +82,7 @@ class Training:
 
 def kept(training: Training, name: str) -> Any:
     """A weight where ranks keep it: what a module shows of memory that they share is each one's own until a step."""
-    for bucket in training.distribution._trainable.buckets:
+    for bucket in training.synchronizer._trainable.buckets:
         if name in bucket.names:
             start, _ = bucket.places[bucket.names.index(name)]
             return bucket.weights[start:]

@@ -29,10 +29,10 @@ from hpctrain.nn import torch_loss
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.axes import ModelAxes, domain_axis
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
@@ -144,19 +144,19 @@ def train(group: Group, library: str, settings: Parallel) -> tuple[list[float], 
     axes = Plan.axes_of(Plan.fit(settings, group.size), group)
     engine, blocks = make_engine(library, MODELS["3 by 3"], axes)
     plan = Plan.build(group, engine.model, engine.optimizer, settings, axes=axes, parts=blocks.parts, bucket_bytes=500)
-    distribution = Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
+    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
     timer, losses = StepTimer(group.traffic), []
     for step in range(STEPS):
         whole = batch_of(step, LAST if step == STEPS - 1 else SAMPLES)
         mine = block(len(whole), plan.num_replicas, axes["data"].rank // axes["domain"].size)
         inputs, targets = blocks.domain.cut(whole.inputs[mine], whole.targets[mine])
         batch = Batch(inputs, targets, whole.ids[mine], len(whole), 0, step)
-        sums = train_step(engine, distribution, batch, 0.1, timer, Votes()).sums
+        sums = train_step(engine, synchronizer, batch, 0.1, timer, Votes()).sums
         assert sums.samples == len(whole)
         losses.append(sums.means()["loss"])
-    with distribution.consensus():
+    with synchronizer.consensus():
         weights = {name: on_host(getattr(its, "value", its)).copy() for name, its in engine.model.named_parameters()}
-        distribution.weights_sha256()  # raises where ranks hold other bits of the same weights
+        synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
     plan.close()
     return losses, weights, plan.parts
 

@@ -22,8 +22,8 @@ from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan, schedule_of
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.schedules.placement import Placement
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
@@ -64,7 +64,7 @@ def train(
     engine: Engine, plan: Plan, model: Model, dtype: str = "float64"
 ) -> tuple[list[float], dict[str, np.ndarray]]:
     """The losses, and the weights of this rank."""
-    distribution = Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.2, warn=print)
+    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.2, warn=print)
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     timer, losses = StepTimer(plan.world.traffic), []
@@ -75,9 +75,9 @@ def train(
             inputs, targets = random.integers(0, TOKENS, (2, samples, 5))
         mine = block(samples, plan.num_readers, plan.axes["data"].rank)
         batch = Batch(inputs[mine], targets[mine], np.arange(samples)[mine], samples, 0, step)
-        losses.append(train_step(engine, distribution, batch, 0.01, timer, Votes()).sums.means()["loss"])
-    with distribution.consensus():
-        distribution.weights_sha256()  # raises where ranks differ in what they share
+        losses.append(train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"])
+    with synchronizer.consensus():
+        synchronizer.weights_sha256()  # raises where ranks differ in what they share
         named = dict(engine.model.named_parameters())
         return losses, {name: on_host(getattr(its, "value", its)).copy() for name, its in named.items()}
 
@@ -174,5 +174,5 @@ def test_stages_must_begin_with_the_same_weights_where_they_share_some(group: Gr
         dict(engine.model.named_parameters())["0.weight"].value[7, 1] += 1e-9
     plan = Plan.build(group, engine.model, engine.optimizer, parallel)
     with pytest.raises(ModelError, match=r'share the weights "0\.weight", but start with different values'):
-        Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+        Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
     plan.close()

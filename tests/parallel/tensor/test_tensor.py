@@ -35,10 +35,10 @@ from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.axes import ModelAxes, tensor_axis
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import Segment, sha256, shards
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.trainable import Bucket
@@ -83,7 +83,7 @@ def train(
     first: int = 0,
     steps: int = STEPS,
     folder: Path = Path(),
-) -> tuple[list[float], Distribution, Any]:
+) -> tuple[list[float], Synchronizer, Any]:
     """Some steps of clipped gradients with momentum: the losses, and what the ranks have.
 
     After another `first` than 0 steps it goes on from the checkpoint of those in `folder`.
@@ -119,18 +119,18 @@ def train(
         loss = build_loss("cross_entropy", training, nn_loss.LOSSES, nn_loss.split_cross_entropy, own.classes)
         engine = NnEngine(own.model, stepper, xp, loss=loss, chunks=own.chunks)
     plan = Plan.build(group, engine.model, engine.optimizer, settings, axes=axes, parts=blocks.parts, bucket_bytes=2000)
-    distribution = Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
+    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.5, warn=print)
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     if first:
-        distribution.load_full_state(read(folder / f"step-{first:08d}", group.comm))
+        synchronizer.load_full_state(read(folder / f"step-{first:08d}", group.comm))
     timer, losses = StepTimer(group.traffic), []
     for step in range(first, first + steps):
         inputs, targets = blocks.domain.cut(*samples_of(model, step))
         mine = block(len(inputs), plan.num_readers, plan.axes["data"].rank)
         batch = Batch(inputs[mine], targets[mine], np.arange(len(inputs))[mine], len(inputs), 0, step)
-        losses.append(train_step(engine, distribution, batch, 0.1, timer, Votes()).sums.means()["loss"])
-    return losses, distribution, engine.model
+        losses.append(train_step(engine, synchronizer, batch, 0.1, timer, Votes()).sums.means()["loss"])
+    return losses, synchronizer, engine.model
 
 
 def chunks_of(settings: Parallel, mesh: Mesh, rank: int, num_blocks: int) -> dict[int, range] | None:
@@ -153,16 +153,16 @@ def assert_trains_as_serial(group: Group, library: str, model: str, settings: di
     expected = weights_of(serial)
     num_ranks = group.size // settings.get("pipeline", 1)
     for size in (its for its in range(2, num_ranks + 1) if num_ranks % its == 0):
-        found_losses, distribution, own = train(group, library, model, load_parallel({"tensor": size, **settings}))
+        found_losses, synchronizer, own = train(group, library, model, load_parallel({"tensor": size, **settings}))
         np.testing.assert_allclose(found_losses, losses, rtol=1e-11)
-        parts = distribution.plan.parts
-        with distribution.consensus():
+        parts = synchronizer.plan.parts
+        with synchronizer.consensus():
             for name, array in weights_of(own).items():
                 whole = expected[name]
                 part = read_part(whole.__getitem__, parts[name]) if name in parts else whole
                 np.testing.assert_allclose(array, part, rtol=1e-10, atol=1e-12, err_msg=name)
-            distribution.weights_sha256()  # raises where ranks hold other bits of the same weights
-        distribution.plan.close()
+            synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
+        synchronizer.plan.close()
 
 
 @pytest.mark.mpi(min_size=2)
@@ -234,20 +234,20 @@ def test_a_checkpoint_goes_on_with_any_parts(
     _, _, serial = train(Group(Solo()), library, "multi_query", load_parallel({}))
     for first, way in ((0, ways[0]), (2, ways[1])):
         settings = load_parallel({"data": 0 if "tensor" not in way else 1, **way})
-        _, distribution, _ = train(group, library, "multi_query", settings, first, 2, folder)
-        with distribution.full_state() as segments:
+        _, synchronizer, _ = train(group, library, "multi_query", settings, first, 2, folder)
+        with synchronizer.full_state() as segments:
             path = save(group.comm, Folder(folder), first + 2, {}, shards(group.comm, segments))
         checkpoint = read(path, group.comm)
-        with distribution.consensus():
+        with synchronizer.consensus():
             arrays = [(name, checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")]
             expected = sha256(Solo(), [Segment(name, its.shape, 0, its) for name, its in arrays])
-            assert distribution.weights_sha256() == expected
+            assert synchronizer.weights_sha256() == expected
         stored = [its for name, its in checkpoint.arrays.items() if name.startswith("optimizer/")]
         assert all(
             sum(prod(cut.stop - cut.start for cut in part.slices) for part in its.parts) == prod(its.shape)
             for its in stored
         )
-        distribution.plan.close()
+        synchronizer.plan.close()
     for name, array in weights_of(serial).items():
         np.testing.assert_allclose(checkpoint.read(f"model/{name}"), array, rtol=1e-10, atol=1e-12, err_msg=name)
 

@@ -19,8 +19,8 @@ from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import Loss
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
@@ -76,12 +76,12 @@ def in_one_process() -> tuple[float, dict[str, torch.Tensor]]:
     return loss.item(), model.state_dict()
 
 
-def job_step(group: Group, engine: Engine, inputs: Any, targets: Any, shard: str) -> tuple[MetricSums, Distribution]:
+def job_step(group: Group, engine: Engine, inputs: Any, targets: Any, shard: str) -> tuple[MetricSums, Synchronizer]:
     settings = load_parallel({"shard": shard})
     plan = Plan.build(group, engine.model, engine.optimizer, settings, accumulate_batches=MICRO_BATCHES)
-    distribution = Distribution(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
+    synchronizer = Synchronizer(plan, engine.model, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
     batch = Batch(inputs, targets, np.arange(SAMPLES)[group.rank :: group.size], SAMPLES, 0, 0)
-    return train_step(engine, distribution, batch, RATE, StepTimer(group.traffic), Votes()).sums, distribution
+    return train_step(engine, synchronizer, batch, RATE, StepTimer(group.traffic), Votes()).sums, synchronizer
 
 
 @pytest.mark.parametrize("nest", NESTS)
@@ -95,8 +95,8 @@ def test_a_job_takes_any_nest_and_any_loss(group: Group, nest: str, convert: Any
     loss = Loss(lambda outputs, targets: (weighted(outputs, targets), targets["weights"][0].sum()), ("loss", "weight"))
     engine = TorchEngine(model, torch.optim.SGD(model.parameters()), loss=loss, seed=0)
     inputs, targets = samples(nest, slice(group.rank, None, group.size), convert)
-    sums, distribution = job_step(group, engine, inputs, targets, shard)
-    distribution.close()
+    sums, synchronizer = job_step(group, engine, inputs, targets, shard)
+    synchronizer.close()
     expected, weights = in_one_process()
     assert sums.means() == pytest.approx({"loss": expected, "weight": WEIGHTS.sum() / SAMPLES}, rel=1e-12)
     torch.testing.assert_close(model.state_dict(), weights, rtol=1e-12, atol=0)
@@ -134,8 +134,8 @@ def test_a_job_with_numpy_takes_a_nest_of_targets_and_any_loss(group: Group) -> 
     weight, bias = (parameter.value.copy() for _, parameter in model.named_parameters())
     engine = NnEngine(model, build_optimizer(Optimizer(name="sgd"), model.named_parameters()), np, loss=Loss(loss))
     own = slice(group.rank, None, group.size)
-    sums, distribution = job_step(group, engine, X[own], samples("tuple", own, np.array)[1], "none")
-    distribution.close()
+    sums, synchronizer = job_step(group, engine, X[own], samples("tuple", own, np.array)[1], "none")
+    synchronizer.close()
     errors = X @ weight.T + bias - VALUES
     assert sums.means()["loss"] == pytest.approx((errors**2 * WEIGHTS).sum() / SAMPLES, rel=1e-12)
     expected = weight - RATE * (2 * errors * WEIGHTS).T @ X / SAMPLES

@@ -181,7 +181,7 @@ def test_shares_by_speed_change_no_loss_and_no_weight(
     alone = replace(world, group=world.group.alone())
     trainer, serial = run(alone, repository, tmp_path, *job)
     reached = trainer.final
-    expected = SavedState.of(alone.group, trainer.distribution).values
+    expected = SavedState.of(alone.group, trainer.synchronizer).values
     for settings in (
         ["training.accumulate=2"],
         ["parallel.gradient_sync=replicated"],
@@ -194,7 +194,7 @@ def test_shares_by_speed_change_no_loss_and_no_weight(
         assert sum(told) == 61
         assert told == sorted(told)
         assert len(told) == 1 or told[0] < told[-1]
-        found = SavedState.of(world.group, trainer.distribution).values
+        found = SavedState.of(world.group, trainer.synchronizer).values
         losses = [[record.loss for record in its.steps] for its in (records, serial)]
         assert losses[0] == pytest.approx(losses[1], rel=1e-10), settings
         assert trainer.final["train_loss"] == pytest.approx(reached["train_loss"], rel=1e-10), settings
@@ -237,7 +237,7 @@ def test_tied_weights_are_the_same_by_each_of_their_names(
     ranks = 2 if world.group.size % 2 == 0 else world.group.size
     trainer, _ = run(world, repository, tmp_path, *settings, f"parallel.{axis}={ranks}", setting)
     assert trainer.final["test_perplexity"] == pytest.approx(np.exp(trainer.final["test_loss"]))
-    with trainer.distribution.full_state() as segments:
+    with trainer.synchronizer.full_state() as segments:
         state = WholeState(world.group, segments)
     tables = [name for name, its in state.arrays.items() if name.startswith("model/") and its.shape == (256, 24)]
     assert len(tables) == 2
@@ -295,7 +295,7 @@ def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, re
     job += ["training.max_steps=4", "training.batch_size=60", "training.label_smoothing=0.1", "training.clip_norm=0.5"]
     alone = replace(world, group=world.group.alone())
     serial, _ = run(alone, repository, tmp_path, *job)
-    expected = SavedState.of(alone.group, serial.distribution).values
+    expected = SavedState.of(alone.group, serial.synchronizer).values
     size = next(its for its in (2, 3, 5, 7) if world.group.size % its == 0)
     in_stages = ["parallel.pipeline=2", "parallel.cut=[4]"] if world.group.size % 4 == 0 else []
     trainer, _ = run(world, repository, tmp_path, *job, f"parallel.tensor={size}", *in_stages)
@@ -303,7 +303,7 @@ def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, re
         assert trainer.engine.model.get_submodule("1").weight.shape[0] in (24 // size, 24 // size + 1)
     for name, value in trainer.final.items():
         assert value == pytest.approx(serial.final[name], rel=1e-11), name
-    found = SavedState.of(world.group, trainer.distribution).values
+    found = SavedState.of(world.group, trainer.synchronizer).values
     assert found.keys() == expected.keys()
     for name, weights in found.items():
         np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
@@ -333,10 +333,10 @@ def test_ranks_split_the_images_of_a_model_of_ones_own(
     job += ["training.max_steps=2", "training.batch_size=5", "training.clip_norm=0.5", "data.test_fraction=0.01"]
     alone = replace(world, group=world.group.alone())
     serial, _ = run(alone, repository, tmp_path, *job)
-    expected = SavedState.of(alone.group, serial.distribution).values
+    expected = SavedState.of(alone.group, serial.synchronizer).values
     trainer, _ = run(world, repository, tmp_path, *job, "parallel.domain=2", setting)
     assert trainer.final == pytest.approx(serial.final, rel=1e-11)
-    found = SavedState.of(world.group, trainer.distribution).values
+    found = SavedState.of(world.group, trainer.synchronizer).values
     assert found.keys() == expected.keys()
     for name, weights in found.items():
         np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
@@ -366,8 +366,8 @@ def test_a_batch_that_is_not_a_number_leaves_no_trace(
 
     def step(batch: Batch) -> dict[str, np.ndarray]:
         with np.errstate(invalid="ignore"):
-            train_step(trainer.engine, trainer.distribution, batch, 0.01, trainer.timer, Votes())
-        return SavedState.of(world.group, trainer.distribution).values
+            train_step(trainer.engine, trainer.synchronizer, batch, 0.01, trainer.timer, Votes())
+        return SavedState.of(world.group, trainer.synchronizer).values
 
     before = step(batches[0])
     infinity = np.inf if world.group.rank == 0 else 0

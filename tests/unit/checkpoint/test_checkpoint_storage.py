@@ -28,8 +28,8 @@ from hpctrain.job.settings import Checkpoint
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.resume import load
 
@@ -103,11 +103,11 @@ class Training:
         own_copies = {"gradient_sync": "replicated"} if strategy == "all_reduce" else {}
         settings = load_parallel({"strategy": strategy, **own_copies})
         plan = Plan.build(Group(comm), self.model, self.optimizer, settings)
-        self.distribution = Distribution(
+        self.synchronizer = Synchronizer(
             plan, self.model, self.optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail
         )
         self.state = {"world_size": comm.size, "strategy": strategy}
-        self.saver = CheckpointSaver(Checkpoint(keep=2), storage, self.distribution, self.state)
+        self.saver = CheckpointSaver(Checkpoint(keep=2), storage, self.synchronizer, self.state)
 
     def step(self, sample: float = 1.0) -> np.ndarray:
         """Returns the weights after it."""
@@ -120,7 +120,7 @@ class Training:
         """Returns the step of the checkpoint, and the messages about others."""
         checkpoint, skipped = newest(self.saver.storage, self.comm)
         assert checkpoint is not None
-        assert load(checkpoint, self.distribution, self.strategy) == ()
+        assert load(checkpoint, self.synchronizer, self.strategy) == ()
         return checkpoint.step, skipped
 
 

@@ -32,9 +32,9 @@ from hpctrain.layout.blocks import block, blocks
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import shards
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.schedules.cut import chunk_ranges
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.engines.nn_engine import NnEngine
@@ -101,7 +101,7 @@ def threads_of_their_own() -> Iterator[None]:
 
 def make(
     mesh: Mesh | None, group: Group, micro_batches: int, dtype: str, model: str = "mlp"
-) -> tuple[NnEngine, Distribution]:
+) -> tuple[NnEngine, Synchronizer]:
     """What a rank trains; `micro_batches` are those of a reproducible sum."""
     whole = built_in_model(MODELS[model], np, input_shape=(5,), num_outputs=3, seed=3, dtype=dtype)
     settings = load_parallel(mesh.settings if mesh else {})
@@ -118,16 +118,16 @@ def make(
     plan = Plan.build(group, engine.model, optimizer, settings, micro_batches=micro_batches)
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
-    return engine, Distribution(
+    return engine, Synchronizer(
         plan, engine.model, optimizer, read_gradients=False, clip_norm=0.2, warn=lambda text: None
     )
 
 
 def train(
-    engine: NnEngine, distribution: Distribution, sizes: list[int], first: int, num_parts: int, model: str = "mlp"
+    engine: NnEngine, synchronizer: Synchronizer, sizes: list[int], first: int, num_parts: int, model: str = "mlp"
 ) -> list[float]:
     """The losses of some steps, on batches of these sizes; each is cut into `num_parts` for all replicas."""
-    losses, axis = [], distribution.plan.axes["data"]
+    losses, axis = [], synchronizer.plan.axes["data"]
     for step, size in enumerate(sizes, first):
         random = np.random.default_rng(step)
         if model == "tied":
@@ -138,8 +138,8 @@ def train(
         own = blocks(size, num_parts or axis.size)[block(num_parts or axis.size, axis.size, axis.rank)]
         mine = slice(own[0].start, own[-1].stop) if own else slice(0, 0)
         batch = Batch(inputs[mine], targets[mine], np.arange(size)[mine], size, 0, step)
-        timer = StepTimer(distribution.plan.world.traffic)
-        losses.append(train_step(engine, distribution, batch, 0.01, timer, Votes()).sums.means()["loss"])
+        timer = StepTimer(synchronizer.plan.world.traffic)
+        losses.append(train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"])
     return losses
 
 
@@ -159,14 +159,14 @@ def test_any_mesh_goes_on_from_any_other_as_one_rank(
 
     def part(comm: Communicator, mesh: Mesh, first: int) -> tuple[list[float], dict[str, np.ndarray]]:
         group = Group(comm)
-        engine, distribution = make(mesh, group, 0, "float64", model)
+        engine, synchronizer = make(mesh, group, 0, "float64", model)
         if first:
-            distribution.load_full_state(read(folder / f"step-{first:08d}", group.comm))
-        losses = train(engine, distribution, sizes[first : first + STEPS], first, 0, model)
-        with distribution.full_state() as segments:
+            synchronizer.load_full_state(read(folder / f"step-{first:08d}", group.comm))
+        losses = train(engine, synchronizer, sizes[first : first + STEPS], first, 0, model)
+        with synchronizer.full_state() as segments:
             save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
         found = weights(engine)
-        distribution.plan.close()
+        synchronizer.plan.close()
         return losses, found
 
     for first, mesh in ((0, before), (STEPS, after)):
@@ -189,10 +189,10 @@ def test_reproducible_training_ends_with_the_same_bits_on_any_mesh(
     """With fewer micro-batches than replicas, some have none."""
 
     def whole(comm: Communicator, mesh: Mesh | None = None) -> tuple[str, dict[str, bytes]]:
-        engine, distribution = make(mesh, Group(comm), num_parts, "float32", model)
-        train(engine, distribution, sizes, 0, num_parts, model)
-        sha256 = distribution.weights_sha256()
-        distribution.plan.close()
+        engine, synchronizer = make(mesh, Group(comm), num_parts, "float32", model)
+        train(engine, synchronizer, sizes, 0, num_parts, model)
+        sha256 = synchronizer.weights_sha256()
+        synchronizer.plan.close()
         return sha256, {name: array.tobytes() for name, array in weights(engine).items()}
 
     sha256, expected = whole(Solo())
@@ -206,22 +206,22 @@ def test_what_each_rank_alone_keeps_comes_back_where_the_cut_is_the_same(tmp_pat
     first = Mesh(2, {"pipeline": 2, "compression": "int8"}, [7])
 
     def save(comm: Communicator) -> None:
-        engine, distribution = make(first, Group(comm), 0, "float64")
-        train(engine, distribution, [20], 0, 0)
+        engine, synchronizer = make(first, Group(comm), 0, "float64")
+        train(engine, synchronizer, [20], 0, 0)
         state = {
             "world_size": comm.size,
             "strategy": "all_reduce",
-            "cut": distribution.plan.parts_checksum(distribution.trained),
+            "cut": synchronizer.plan.parts_checksum(synchronizer.trained),
         }
-        CheckpointSaver(Checkpoint(), Folder(tmp_path), distribution, state).save(1)
+        CheckpointSaver(Checkpoint(), Folder(tmp_path), synchronizer, state).save(1)
 
     run(first.size, save)
     elsewhere = Mesh(2, first.settings, [4])
     turned = Mesh(2, first.settings | {"order": ["pipeline", "data", "tensor"]}, [7])
 
     def notes_of(comm: Communicator, mesh: Mesh) -> tuple[str, ...]:
-        _, distribution = make(mesh, Group(comm), 0, "float64")
-        return load(read(tmp_path / "step-00000001", comm), distribution, "all_reduce")
+        _, synchronizer = make(mesh, Group(comm), 0, "float64")
+        return load(read(tmp_path / "step-00000001", comm), synchronizer, "all_reduce")
 
     for mesh, num_notes in ((first, 0), (elsewhere, 1), (turned, 1)):
         for notes in run(mesh.size, lambda comm, mesh=mesh: notes_of(comm, mesh)):

@@ -14,10 +14,10 @@ from hpctrain.errors import CheckpointError
 from hpctrain.job.load import load_parallel
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
 from hpctrain.parallel.adapters.torch_temporary_gradients import GradientsOfStep, Placeholders
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import WholeState
+from hpctrain.parallel.synchronizer import Synchronizer
 
 
 @pytest.mark.parametrize(("name", "dtype"), [("full", ""), ("bf16_mixed", "bfloat16")])
@@ -169,7 +169,7 @@ def test_so_are_those_of_a_stage_whose_ranks_share_gradients_out() -> None:
     assert buffers[0].tolist() == [320.0] * 4
 
 
-def compressed(precision: str, num_good: int = 0) -> tuple[torch.nn.Module, Distribution]:
+def compressed(precision: str, num_good: int = 0) -> tuple[torch.nn.Module, Synchronizer]:
     """A layer of which a tenth of the gradients is sent in each step."""
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
@@ -177,29 +177,29 @@ def compressed(precision: str, num_good: int = 0) -> tuple[torch.nn.Module, Dist
     settings = load_parallel({"compression": "random_k", "compression_ratio": 0.1})
     plan = Plan.build(hpctrain.Group(Solo()), model, optimizer, settings, precision=precision)
     plan.precision.load_state({"loss_scale": np.array([2.0**10, num_good, 0])})
-    return model, Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    return model, Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
 
 
-def train(model: torch.nn.Module, distribution: Distribution, steps: range) -> torch.Tensor:
+def train(model: torch.nn.Module, synchronizer: Synchronizer, steps: range) -> torch.Tensor:
     """The weights after them."""
-    (optimizer,), kind = distribution.optimizers, next(model.parameters()).dtype
+    (optimizer,), kind = synchronizer.optimizers, next(model.parameters()).dtype
     for step in steps:
         optimizer.zero_grad()
         loss = model(torch.full((4, 8), 0.5 + step / 8, dtype=kind)).float().square().mean()
-        (loss * distribution.plan.precision.loss_scale).backward()
+        (loss * synchronizer.plan.precision.loss_scale).backward()
         optimizer.step()
     return next(model.parameters()).detach().float().clone()
 
 
 def test_what_compression_owes_is_scaled_with_the_loss() -> None:
     """So weights do not depend on when the scale is doubled, and a run may go on without one."""
-    model, distribution = compressed("fp16_mixed")
-    expected = train(model, distribution, range(6))
+    model, synchronizer = compressed("fp16_mixed")
+    expected = train(model, synchronizer, range(6))
     torch.testing.assert_close(train(*compressed("fp16_mixed", 1997), range(6)), expected, rtol=1e-3, atol=1e-4)
     model, before = compressed("fp16_mixed")
     train(model, before, range(3))
-    model, distribution = compressed("full")
+    model, synchronizer = compressed("full")
     with before.full_state() as segments:
-        distribution.load_full_state(WholeState(before.plan.world, segments))
-    distribution.plan.load_state(before.plan.state())
-    torch.testing.assert_close(train(model, distribution, range(3, 6)), expected, rtol=1e-2, atol=1e-3)
+        synchronizer.load_full_state(WholeState(before.plan.world, segments))
+    synchronizer.plan.load_state(before.plan.state())
+    torch.testing.assert_close(train(model, synchronizer, range(3, 6)), expected, rtol=1e-2, atol=1e-3)

@@ -15,8 +15,8 @@ from hpctrain.train.checkpoint_saver import CheckpointSaver
 
 
 def saver(rank: int = 0, **settings: Any) -> CheckpointSaver:
-    distribution: Any = SimpleNamespace(plan=SimpleNamespace(world=SimpleNamespace(rank=rank)))
-    return CheckpointSaver(Checkpoint(**settings), Folder(Path("checkpoints")), distribution, {})
+    synchronizer: Any = SimpleNamespace(plan=SimpleNamespace(world=SimpleNamespace(rank=rank)))
+    return CheckpointSaver(Checkpoint(**settings), Folder(Path("checkpoints")), synchronizer, {})
 
 
 @pytest.mark.parametrize(("every", "due"), [(0, []), (1, [1, 2, 3, 4, 5, 6, 7]), (3, [3, 6])])

@@ -17,20 +17,20 @@ from hpctrain.job.settings import Checkpoint as Settings
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.distribution import Distribution
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, shards
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.resume import load
 
 
-def make(strategy: str) -> tuple[Distribution, Sequential, Adam]:
+def make(strategy: str) -> tuple[Synchronizer, Sequential, Adam]:
     """One rank, and a layer of 6 weights."""
     model = Sequential([Linear(np, 2, 2, dtype="float64")])
     optimizer = Adam(model.named_parameters(), lr=0.1)
     plan = Plan.build(Group(Solo()), model, optimizer, load_parallel({"strategy": strategy}))
-    distribution = Distribution(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
-    return distribution, model, optimizer
+    synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
+    return synchronizer, model, optimizer
 
 
 def step(model: Sequential, optimizer: Adam) -> bytes:
@@ -43,20 +43,20 @@ def step(model: Sequential, optimizer: Adam) -> bytes:
 
 @pytest.mark.parametrize("strategy", ["all_reduce", "local_sgd", "parameter_server"])
 def test_a_run_goes_on_and_nothing_is_said_of_what_is_loaded(strategy: str, tmp_path: Path) -> None:
-    distribution, model, optimizer = make(strategy)
+    synchronizer, model, optimizer = make(strategy)
     step(model, optimizer)
-    path = CheckpointSaver(Settings(), Folder(tmp_path), distribution, {"world_size": 1, "strategy": strategy}).save(1)
+    path = CheckpointSaver(Settings(), Folder(tmp_path), synchronizer, {"world_size": 1, "strategy": strategy}).save(1)
     expected = step(model, optimizer)
-    distribution, model, optimizer = make(strategy)
-    assert load(read(path, Solo()), distribution, strategy) == ()
+    synchronizer, model, optimizer = make(strategy)
+    assert load(read(path, Solo()), synchronizer, strategy) == ()
     assert step(model, optimizer) == expected
 
 
 def test_state_of_servers_by_rank_is_told_of(tmp_path: Path) -> None:
     """As it once was, of two servers: rank 0 tells of what any of them kept."""
-    distribution, _, _ = make("parameter_server")
+    synchronizer, _, _ = make("parameter_server")
     kept = Segment("rank-0001/strategy/weight_sync/0.exp_avg", (6,), 0, np.ones(6))
-    with distribution.full_state() as segments:
+    with synchronizer.full_state() as segments:
         path = save(
             Solo(),
             Folder(tmp_path),
@@ -64,5 +64,5 @@ def test_state_of_servers_by_rank_is_told_of(tmp_path: Path) -> None:
             {"world_size": 1, "strategy": "parameter_server"},
             shards(Solo(), [kept, *(its for its in segments if its.kind == "model")]),
         )
-    (note,) = load(read(path, Solo()), distribution, "parameter_server")
+    (note,) = load(read(path, Solo()), synchronizer, "parameter_server")
     assert "a new state of the optimizer" in note

@@ -1,4 +1,4 @@
-"""`Distribution`: applies a plan to a model. Connects strategies with the hooks of a training loop."""
+"""`Synchronizer`: applies a plan to a model. Connects strategies with the hooks of a training loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients
-from hpctrain.parallel.trainable import BackwardHooks, Notes, SharedLayers, one_or_more, refuse_pass
+from hpctrain.parallel.trainable import BackwardHooks, Notes, SplitLayers, one_or_more, refuse_pass
 from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 
 
-class Distribution:
+class Synchronizer:
     """A plan applied to a model and its optimizers: what happens in backward passes and around an optimizer's step.
 
     Gradients are averaged at the end of a backward pass, or just before they are needed. Then each optimizer makes a
@@ -73,7 +73,7 @@ class Distribution:
         self.gradient_norm = math.nan
         self.join_hooks: JoinHooks = EvenSteps()
         self.chunks: TorchChunks | None = None
-        self.layers: SharedLayers | None = None
+        self.layers: SplitLayers | None = None
         self._passes = 0  # number of backward passes since the last step
         # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the
         # strategy.
