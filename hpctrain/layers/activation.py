@@ -8,6 +8,7 @@ from math import prod
 from hpctrain.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.layers.spec import (
     LayerSpec,
+    PositionSplit,
     PositionWiseSpec,
     RowSplit,
     Shape,
@@ -26,6 +27,9 @@ class ElementWiseSpec(PositionWiseSpec):
 
     def split_domain_rows(self, split: RowSplit) -> tuple[LayerSpec, RowSplit]:
         return self, split
+
+    def split_sequence(self, split: PositionSplit) -> LayerSpec:
+        return self
 
 
 @dataclass(frozen=True)

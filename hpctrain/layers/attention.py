@@ -79,6 +79,9 @@ class QueryKeyValueSpec(PositionWiseSpec):
             own = Part.of(self.width, size, rank), Part.of(self._lengths[1], size, rank, 2, keys.holders)
         return replace(self, own=own), Part.beside(own)
 
+    def split_sequence(self, split: PositionSplit) -> LayerSpec:
+        return self
+
 
 @dataclass(frozen=True)
 class CausalAttentionSpec(LayerSpec):

@@ -57,6 +57,9 @@ class EmbeddingSpec(PositionWiseSpec):
         require_features(self.kind, split.given, None)
         return replace(self, own=split.part_of(self.num_tokens)), None
 
+    def split_sequence(self, split: PositionSplit) -> LayerSpec:
+        return self
+
 
 @dataclass(frozen=True)
 class TiedLinearSpec(PositionWiseSpec):
@@ -96,6 +99,9 @@ class TiedLinearSpec(PositionWiseSpec):
         require_features(self.kind, split.given, None)
         tokens = split.part_of(self.num_tokens)
         return replace(self, own=tokens), tokens
+
+    def split_sequence(self, split: PositionSplit) -> LayerSpec:
+        return self
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.layers.spec import (
     LayerSpec,
+    PositionSplit,
     PositionWiseSpec,
     Shape,
     TensorSplit,
@@ -66,3 +67,6 @@ class LinearSpec(PositionWiseSpec):
         if split.axis.positions and split.axis.size > 1:  # only the split layer gathers positions
             raise ModelError(f"linear has fewer outputs than ranks, {self.outputs}: omit parallel.sequence_parallel")
         return self, None
+
+    def split_sequence(self, split: PositionSplit) -> LayerSpec:
+        return self

@@ -81,11 +81,8 @@ class LayerSpec(ABC):
 class PositionWiseSpec(LayerSpec):
     """A layer that computes each position of a sequence by itself, and so needs no change for some positions.
 
-    If its weights stay whole on the tensor axis, it must override `split_sequence` to sum their gradients.
+    It still needs its own `split_sequence`: the gradients of weights that stay whole must be summed there.
     """
-
-    def split_sequence(self, split: PositionSplit) -> LayerSpec:
-        return self
 
     def split_domain_positions(self, split: PositionSplit) -> LayerSpec:
         return self
