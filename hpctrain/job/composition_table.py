@@ -1,12 +1,15 @@
-"""The table of supported combinations as Markdown: `python -m hpctrain.job.composition_table` prints it."""
+"""The tables of supported combinations as Markdown: `python -m hpctrain.job.composition_table` prints them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
+from hpctrain.job.loop_settings import load_loop_settings
 from hpctrain.job.strategies import STRATEGY_FACTS
 
 # Every strategy, with the settings that turn it into another algorithm.
@@ -45,6 +48,26 @@ OPTIONS: Mapping[str, Sequence[str]] = {
     "engine=numpy": ["model.engine=numpy"],
 }
 
+# Ways to divide a model, as arguments of `distribute`.
+MESHES: Sequence[Mapping[str, Any]] = (
+    {"tensor": 2},
+    {"pipeline": 2},
+    {"domain": 2},
+    {"experts": 2},
+    {"tensor": 2, "pipeline": 2},
+    {"tensor": 2, "domain": 2},
+    {"pipeline": 2, "domain": 2},
+    {"tensor": 2, "pipeline": 2, "domain": 2},
+    {"experts": 2, "domain": 2},
+    {"experts": 2, "tensor": 2},
+    {"experts": 2, "pipeline": 2},
+    {"tensor": 2, "tensor_communication": "central"},
+    {"tensor": 2, "sequence_parallel": True},
+    {"tensor": 2, "pipeline": 2, "precision": "bf16_mixed"},
+    {"tensor": 2, "pipeline": 2, "precision": "fp16_mixed"},
+    {"tensor": 2, "shard": "parameters"},
+)
+
 
 @dataclass(frozen=True)
 class Cell:
@@ -63,7 +86,7 @@ def cells() -> Iterator[Cell]:
     for strategy, settings in STRATEGIES.items():
         for option, others in OPTIONS.items():
             overrides = (*(f"parallel.{setting}" for setting in settings), *others)
-            yield Cell(strategy, option, overrides, _refusal(overrides))
+            yield Cell(strategy, option, overrides, _refusal(partial(load_job, None, overrides)))
 
 
 def table() -> str:
@@ -77,13 +100,37 @@ def table() -> str:
     return "\n".join(lines)
 
 
-def _refusal(overrides: Sequence[str]) -> str:
+def mesh_table() -> str:
+    """One row a way to divide a model, one column a kind of model."""
+    kinds: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
+        "built-in transformer": _load_transformer,
+        "your module in a job": lambda mesh: load_job(None, ["model.factory=model:make", *_overrides(mesh)]),
+        "your module in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "torch"),
+        "`hpctrain.nn` in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "numpy"),
+    }
+    lines = [f"| | {' | '.join(kinds)} |", f"| --- {'| --- ' * len(kinds)}|"]
+    for mesh in MESHES:
+        marks = ("no" if _refusal(partial(load, mesh)) else "yes" for load in kinds.values())
+        lines.append(f"| {' '.join(text.partition('.')[2] for text in _overrides(mesh))} | {' | '.join(marks)} |")
+    return "\n".join(lines)
+
+
+def _overrides(mesh: Mapping[str, Any]) -> list[str]:
+    return [f"{'training' if key == 'precision' else 'parallel'}.{key}={str(mesh[key]).lower()}" for key in mesh]
+
+
+def _load_transformer(mesh: Mapping[str, Any]) -> object:
+    experts = ["model.experts=2"] * ("experts" in mesh)
+    return load_job(None, ["model.kind=transformer", "data.source=stdlib", *experts, *_overrides(mesh)])
+
+
+def _refusal(load: Callable[[], object]) -> str:
     try:
-        load_job(None, overrides)
+        load()
     except SettingsError as error:
         return str(error)
     return ""
 
 
 if __name__ == "__main__":
-    print(table())
+    print(table(), mesh_table(), sep="\n\n")

@@ -10,7 +10,7 @@ import pytest
 from support.run_files import summary
 
 from hpctrain.errors import SettingsError
-from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells, table
+from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells, mesh_table, table
 from hpctrain.job.load import load_job
 
 PAGE = Path(__file__).parents[3] / "docs" / "howto" / "strategies.md"
@@ -143,5 +143,6 @@ def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path
         assert parts == whole, name
 
 
-def test_the_page_shows_the_table() -> None:
+def test_the_page_shows_the_tables() -> None:
     assert table() in PAGE.read_text()
+    assert mesh_table() in PAGE.read_text()
