@@ -143,6 +143,11 @@ RULES_OF_MODELS = (
         "parallel.tensor, or model.experts=1",
     ),
     Rule(
+        ("model.experts", "parallel.domain"),
+        lambda job: _has_experts(job) and _splits_samples(job),
+        "experts need all positions of a sequence: use parallel.domain=1, or model.experts=1",
+    ),
+    Rule(
         ("parallel.experts", "model.experts"),
         lambda job: _splits_experts(job) and not _has_experts(job),
         "this needs a built-in transformer with several experts: use model.experts=2 or more, or parallel.experts=1",
