@@ -92,7 +92,7 @@ def distribute(
     Raises subclasses of InputError for invalid settings, and ModelError for what cannot be distributed: a model or an
     optimizer of an unknown library, an optimizer of other parameters, one that needs a closure or sparse gradients, and
     models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
-    optimizer are unchanged.
+    optimizer are unchanged, except that a model that has failed the check with `example_inputs` has rank 0's weights.
     """
     _close_if_trained(model)
     has_own = placements is None and parallel_settings.get("tensor", 1) != 1

@@ -209,6 +209,7 @@ def test_stages_drop_the_same_activations_with_domain(group: Group) -> None:
     assert_same(stages(domain=2), stages())
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("settings", [{"tensor": 2, "shard": "parameters"}, {"pipeline": 2}], ids=str)
 def test_remaining_ranks_are_a_third_axis(group: Group, settings: dict[str, Any]) -> None:
@@ -232,7 +233,8 @@ def test_central_tensor_communication(group: Group, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.mpi(min_size=4)
-@pytest.mark.parametrize("axis", ["pipeline", "domain"])
+@pytest.mark.filterwarnings("ignore:ranks do not share the memory")
+@pytest.mark.parametrize("axis", ["pipeline", pytest.param("domain", marks=pytest.mark.slow)])
 def test_tensor_and_another_axis_in_16_bits(group: Group, axis: str) -> None:
     """Updates are as close to those of float64 as without the tensor axis."""
     case = CASES["gpt"]

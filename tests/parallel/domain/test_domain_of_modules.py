@@ -293,7 +293,7 @@ class Called(nn.Module):
 def test_what_cannot_be_shared_out_is_refused_by_name(group: Group, inner: Any, message: str) -> None:
     torch.manual_seed(3)
     model = Wrapped(inner).double()
-    before = {name: its.clone() for name, its in model.state_dict().items()}
+    before = {name: group.broadcast(x).clone() for name, x in model.state_dict().items()}  # `inner` has no seed
     with pytest.raises(hpctrain.ModelError, match=message):
         hpctrain.distribute(
             model,

@@ -9,7 +9,7 @@ import pytest
 
 @pytest.mark.slow
 def test_domain_and_tensor_with_stages_and_with_replicas(launch: Callable) -> None:
-    tests = ("tests/parallel/distribute/test_axes_together.py", "-k", "third_axis", "--ranks", "8")
+    tests = ("tests/parallel/distribute/test_axes_together.py", "-m", "slow", "-k", "third_axis", "--ranks", "8")
     done = launch("python", "-m", "pytest", "-q", *tests, ranks=8, timeout=600)
     assert done.returncode == 0
     assert "2 passed" in done.stdout
