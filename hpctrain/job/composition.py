@@ -6,7 +6,7 @@ ranks. The table in docs/howto/strategies.md is generated from all of them, and 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from hpctrain.job.composition_of_models import RULES_OF_LOOPS, RULES_OF_MODELS
 from hpctrain.job.problem import Problem, Rule
@@ -122,6 +122,7 @@ RULES: tuple[Rule, ...] = (
 )
 
 _OF_LOOPS = ("training.precision", "model.engine")
+_ARGUMENTS = {"training.accumulate": "accumulate_batches", "training.precision": "precision"}  # of `distribute`
 
 
 def check_composition(job: Job) -> Iterator[Problem]:
@@ -138,7 +139,7 @@ def check_composition(job: Job) -> Iterator[Problem]:
 
 def check_loop(settings: Job) -> list[Problem]:
     """The same for a user's own loop, which has only a few settings besides those of `parallel`."""
-    if refused := [_problem(settings, rule) for rule in RULES_OF_LOOPS if rule.breaks(settings)]:
+    if refused := [_problem(settings, rule, _ARGUMENTS) for rule in RULES_OF_LOOPS if rule.breaks(settings)]:
         return refused
     return [
         problem
@@ -147,6 +148,6 @@ def check_loop(settings: Job) -> list[Problem]:
     ]
 
 
-def _problem(job: Job, rule: Rule) -> Problem:
-    settings = " and ".join(f"{key}={value_in_words(job, key)}" for key in rule.keys)
+def _problem(job: Job, rule: Rule, shown: Mapping[str, str] | None = None) -> Problem:
+    settings = " and ".join(f"{(shown or {}).get(key, key)}={value_in_words(job, key)}" for key in rule.keys)
     return Problem(rule.keys, f"{settings}{' cannot be combined' * (len(rule.keys) > 1)}: {rule.reason}")

@@ -201,10 +201,10 @@ RULES_OF_LOOPS = (
         "bf16_mixed",
     ),
     Rule(
-        ("parallel.pipeline", "training.accumulate"),
+        ("training.accumulate",),
         lambda job: _has_stages(job) and job.training.accumulate > 1,
-        "forward_backward() gets all samples of a step at once, and divides them: use micro_batches=... instead of "
-        "accumulate_batches=...",
+        "with pipeline stages, forward_backward() gets all samples of a step at once, and divides them: use "
+        "micro_batches=... instead",
     ),
     _needs_torch_in_a_loop("parallel.pipeline", _has_stages, "use pipeline=1, or a job file"),
     _needs_torch_in_a_loop("parallel.domain", _splits_samples, "use a job file"),
