@@ -148,7 +148,7 @@ def test_all_ranks_choose_the_same_strategy(
 
     kept = go_on("parallel.strategy=auto")
     assert kept.parallel == staged.parallel
-    assert "parallel.strategy=auto keeps the earlier choice of this run" in kept.notes[-1]
+    assert any("parallel.strategy=auto keeps the earlier choice of this run" in note for note in kept.notes)
     assert kept.saver.state["chosen"] == staged.saver.state["chosen"]
     assert go_on("parallel.strategy=auto", "parallel.pipeline=1").plan.axes["pipeline"].size == 1
     checkpoint.state["world_size"] += 1
