@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from hpctrain.arrays.parts import new_array
+from hpctrain.arrays.parts import new_array, take_part
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.parts import Part
@@ -50,12 +50,19 @@ def keep_each(arrays: Sequence[Any]) -> list[Any]:
 class Operator:
     """An operation on an activation, and its transpose for the gradient. All ranks of the axis call each.
 
-    `start`, if present, does the same as `backward`, but while ranks compute.
+    `start`, if present, does the same as `backward`, but while ranks compute. `takes_stacks`: both also convert several
+    arrays at once, stacked on a new first dim.
     """
 
     forward: Change = keep
     backward: Change = keep
     start: Start | None = None
+    takes_stacks: bool = False
+
+    @property
+    def transposed(self) -> Operator:
+        """The operator of the gradient. Both are linear, so its own gradient passes through `forward`."""
+        return Operator(self.backward, self.forward, takes_stacks=self.takes_stacks)
 
     def __deepcopy__(self, memo: object) -> Operator:
         """Itself, like the axis."""
@@ -99,19 +106,24 @@ class TensorAxis:
         """For an activation that all ranks use, each for its part of a layer."""
         if self.positions:
             return Operator(self._gather_positions, self._sum_positions)
-        return Operator(backward=self.sum, start=self.start_sum)
+        return Operator(backward=self.sum, start=self.start_sum, takes_stacks=True)
 
     @property
     def made_by_all(self) -> Operator:
         """For an activation of which each rank has computed a partial sum."""
         if self.positions:
             return Operator(self._sum_positions, self._gather_positions)
-        return Operator(forward=self.sum)
+        return Operator(forward=self.sum, takes_stacks=True)
+
+    @property
+    def made_and_used_by_all(self) -> Operator:
+        """For a partial sum that each rank then uses for its part of a layer, such as the mean in a norm."""
+        return Operator(self.sum, self.sum, takes_stacks=True)
 
     @property
     def of_weight(self) -> Operator:
         """For a weight that is whole on each rank, and used for the activations between layers."""
-        return Operator(backward=self.sum) if self.positions else Operator()
+        return Operator(backward=self.sum, takes_stacks=True) if self.positions else Operator()
 
     def around_linear(self, inputs: Part, outputs: Part, gathers: bool) -> tuple[Operator, Operator]:
         """The operators before a linear layer, and between its product and its bias.
@@ -120,8 +132,12 @@ class TensorAxis:
         """
         before = Operator() if outputs.is_whole else self.used_by_all
         if gathers:
-            return before, Operator(lambda array: self._gather(array, outputs), lambda array: _take(array, outputs))
+            return before, self.gathering(outputs)
         return before, Operator() if inputs.is_whole else self.made_by_all
+
+    def gathering(self, part: Part) -> Operator:
+        """From this rank's `part` of the last dim to all of it. The transpose takes the part of a whole array."""
+        return Operator(partial(self._gather, part=part), partial(_take, part=part), takes_stacks=True)
 
     def _gather_positions(self, own: Any) -> Any:
         """From (n, own positions, features) to (n, positions, features)."""
@@ -164,6 +180,8 @@ class TensorAxis:
 
 
 def _take(array: Any, part: Part) -> Any:
-    """One contiguous part of whole features."""
-    (own,) = part.ranges
+    """A part of whole features."""
+    own, *others = part.ranges
+    if others:
+        return take_part(array, (*map(Part.whole, array.shape[:-1]), part))
     return array[..., own.start : own.stop]

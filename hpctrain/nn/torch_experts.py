@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from hpctrain.nn.experts import BALANCE, ExpertAxis, num_places, shapes_of_perceptrons
+from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.nn.torch_transformer import GELU
 
@@ -70,4 +71,5 @@ class _AddLoss(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
+        refuse_second_derivative("a layer of experts, with the loss that balances them,", "use model.experts=1")
         return gradient, torch.ones_like(ctx.like_loss) * ctx.layer.loss_scale, None

@@ -14,15 +14,16 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.autograd.function import once_differentiable
+
+from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
 
 _LARGE = 1 << 25  # number of multiplications above which the overhead of calling NumPy is small
 _LONG_SUMS = 256  # number of terms above which a faster product is worth another pass over the result
 
 
 def matmul(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-    """a @ b for two matrices of one dtype. Not recorded by autograd."""
-    if not _is_for_numpy(a, b.shape[1]):
+    """a @ b for two matrices of one dtype, in a backward pass."""
+    if not _is_for_numpy(a, b.shape[1]) or not is_ordinary_backward(a):
         return a @ b
     result = a.new_empty(a.shape[0], b.shape[1])
     np.matmul(_numbers(a), _numbers(b), out=result.numpy())
@@ -38,10 +39,13 @@ def add_matmul(total: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> None:
 
 
 def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
-    """`torch.nn.functional.linear` of (..., inputs), without autograd."""
+    """`torch.nn.functional.linear` of (..., inputs), without autograd.
+
+    Not a view: the next layer could not change that in place, as the result of an `autograd.Function`.
+    """
     if not _is_for_numpy(x, len(weight)):
-        return torch.nn.functional.linear(x, weight, bias)
-    result = x.new_empty(*x.shape[:-1], len(weight))  # not a view, which the next layer could not change in place
+        return torch.nn.functional.linear(x, weight, bias).detach()
+    result = x.new_empty(*x.shape[:-1], len(weight))
     np.matmul(_numbers(x.reshape(-1, x.shape[-1])), _numbers(weight.T), out=result.view(-1, len(weight)).numpy())
     if bias is not None:
         result += bias
@@ -53,7 +57,7 @@ class Linear(torch.nn.Linear):
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """From (..., inputs) to (..., outputs)."""
-        if not _is_for_numpy(input, self.out_features):
+        if not _is_for_numpy(input, self.out_features) or is_transformed():
             return super().forward(input)
         return _Linear.apply(input, self.weight, self.bias)  # type: ignore[no-any-return,no-untyped-call]
 
@@ -65,7 +69,6 @@ class _Linear(torch.autograd.Function):
         return linear(x, weight, bias)
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         x, weight = ctx.saved_tensors
         return linear_backward(gradient, x, weight, ctx.needs_input_grad)

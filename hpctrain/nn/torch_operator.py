@@ -6,9 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch._C._functorch import is_legacy_batchedtensor
 from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
+
+_IDENTITY = Operator()
 
 
 def torch_axis(axis: TensorAxis) -> TensorAxis:
@@ -18,6 +22,23 @@ def torch_axis(axis: TensorAxis) -> TensorAxis:
     return replace(axis, sum=lambda x: axis.sum(x.clone(memory_format=torch.contiguous_format)))
 
 
+@eager
+def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
+    """Apply `operator` to an activation, and its transpose to the gradient in the backward pass.
+
+    It has derivatives of any order, in both directions, and works under `vmap`. The result may be changed in place. A
+    `TorchFunctionMode`, such as that of the domain axis, sees it as one function.
+    """
+    if operator == _IDENTITY:
+        return x
+    if has_torch_function_unary(x):
+        return handle_torch_function(apply_operator, (x,), operator, x)
+    if is_legacy_batchedtensor(x):
+        return _apply_to_batched_gradients(operator, x)
+    function = _Transformable if is_transformed() else _Operated
+    return function.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]
+
+
 class _Operated(torch.autograd.Function):
     """An operator and its transpose."""
 
@@ -25,20 +46,54 @@ class _Operated(torch.autograd.Function):
     def forward(ctx: Any, x: torch.Tensor, operator: Operator) -> torch.Tensor:
         ctx.operator = operator
         result: torch.Tensor = operator.forward(x.detach())
-        return result
+        return result.detach()  # autograd forbids changing a view in place
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return ctx.operator.backward(gradient), None
+        return apply_transposed(ctx.operator, gradient), None
 
 
-def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
-    """Apply `operator` to an activation, and its transpose to the gradient in the backward pass.
+def apply_transposed(operator: Operator, gradient: torch.Tensor) -> torch.Tensor:
+    """The gradient before `operator`, in a backward pass, which may be differentiated again."""
+    if is_ordinary_backward(gradient):
+        return operator.backward(gradient)  # type: ignore[no-any-return]
+    return apply_operator(operator.transposed, gradient)
 
-    A `TorchFunctionMode`, such as that of the domain axis, sees it as one function.
-    """
-    if operator == Operator():
-        return x
-    if has_torch_function_unary(x):
-        return handle_torch_function(apply_operator, (x,), operator, x)
-    return _Operated.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]
+
+class _Transformable(torch.autograd.Function):
+    """The same in the form that `torch.func` needs, for which torch inspects the signature in each call."""
+
+    @staticmethod
+    def forward(x: torch.Tensor, operator: Operator) -> torch.Tensor:
+        result: torch.Tensor = operator.forward(x.detach())
+        return result.clone()  # its tangent is in other memory than that of `x`
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[torch.Tensor, Operator], output: torch.Tensor) -> None:
+        _, ctx.operator = inputs
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
+        return apply_transposed(ctx.operator, gradient), None
+
+    @staticmethod
+    def jvp(ctx: Any, tangent: torch.Tensor, _: None) -> torch.Tensor:
+        return apply_operator(ctx.operator, tangent)
+
+    @staticmethod
+    def vmap(_: Any, dims: tuple[int, None], x: torch.Tensor, operator: Operator) -> tuple[torch.Tensor, int]:
+        return _apply_to_each(operator, x.movedim(dims[0], 0)), 0
+
+
+def _apply_to_each(operator: Operator, stack: torch.Tensor) -> torch.Tensor:
+    if operator.takes_stacks:
+        return apply_operator(operator, stack)
+    return torch.stack([apply_operator(operator, x) for x in stack])
+
+
+def _apply_to_batched_gradients(operator: Operator, x: torch.Tensor) -> torch.Tensor:
+    """`is_grads_batched` and `vectorize` of `torch.autograd` use an older `vmap`, which has no rules for functions."""
+    level = torch._C._vmapmode_increment_nesting() - 1  # type: ignore[attr-defined]
+    torch._C._vmapmode_decrement_nesting()  # type: ignore[attr-defined]
+    stack = torch._remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
+    return torch._add_batch_dim(_apply_to_each(operator, stack), 0, level)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 
 from hpctrain.nn.activation import GELU_CUBIC, GELU_SLOPE
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_autograd import is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_operator import apply_operator
 
 
@@ -49,6 +49,8 @@ class GELU(torch.nn.GELU):
         """Any shape."""
         if input.is_cuda or input.itemsize == 2:  # torch has one kernel for these, which computes in 32 bits
             return super().forward(input)
+        if is_transformed() or (input.requires_grad and not self.training):  # derivatives of a trained model
+            return super().forward(input)
         return _GELU.apply(input)  # type: ignore[no-any-return,no-untyped-call]
 
 
@@ -70,8 +72,8 @@ class _GELU(torch.autograd.Function):
         return output
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor) -> torch.Tensor:
+        refuse_second_derivative("in training mode, the GELU of built-in models", "call model.eval() first")
         (slope,) = ctx.saved_tensors
         return gradient * slope  # type: ignore[no-any-return]
 

@@ -9,6 +9,7 @@ from zlib import crc32
 import torch
 
 from hpctrain.collectives.group import Group
+from hpctrain.nn.torch_autograd import eager
 from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.tracing.torch_pytree import tensors_in
 
@@ -17,23 +18,26 @@ def checksum(samples: Any) -> int:
     """A checksum of all inputs of a module."""
     found = 0
     for tensor in tensors_in(samples):
+        tensor = torch.func.debug_unwrap(tensor)  # under `vmap`, all samples
         found = crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data, found)
     return found
 
 
+@eager
 def agree_on(model: torch.nn.Module, axes: Sequence[Group], *given: Any) -> None:
     """Check that the ranks on these axes have the same samples, and give them the same random numbers. All of them.
 
     Raises ModelError, on all of them, if samples differ.
     """
-    samples = checksum(given)
     device = next(model.parameters()).device
-    random = random_state(device)
-    drawn = crc32(random.numpy().data) if model.training else 0
-    if not check_same_samples(axes[0], samples, drawn, axes[1:]):
-        for axis in axes:
-            random = axis.broadcast(random)
-        set_random_state(device, random)
+    with torch._C._DisableFuncTorch():  # inside a transform, tensors have no memory to read
+        samples = checksum(given)
+        random = random_state(device)
+        drawn = crc32(random.numpy().data) if model.training else 0
+        if not check_same_samples(axes[0], samples, drawn, axes[1:]):
+            for axis in axes:
+                random = axis.broadcast(random)
+            set_random_state(device, random)
 
 
 def random_state(device: torch.device) -> torch.Tensor:

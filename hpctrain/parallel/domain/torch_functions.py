@@ -317,7 +317,7 @@ def _affine(normal: torch.Tensor, weight: torch.Tensor | None, bias: torch.Tenso
     """Scale and shift each channel."""
     weight, bias = (its if its is None else its.view(-1, *[1] * (normal.dim() - 2)) for its in (weight, bias))
     if weight is None:
-        return normal if bias is None else normal + bias
+        return normal.clone() if bias is None else normal + bias  # backward needs it, and the next layer may change it
     scaled = normal * weight
     return scaled if bias is None else scaled.add_(bias)
 

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
+from torch.nn.functional import pad
 
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.image_norm import gradient_before, normalised
 from hpctrain.nn.layer_norm import EPS
-from hpctrain.nn.tensor_axis import Change
-from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.tensor_axis import Change, Operator
+from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.nn.torch_transformer import CausalAttention
 from hpctrain.parallel.domain.nn_attention import OwnHeads
+from hpctrain.parallel.domain.torch_slabs import with_borders
 
 
 class DomainConv2d(torch.nn.Conv2d):
@@ -45,7 +48,28 @@ def row_convolution(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | 
     if torch.is_autocast_enabled(x.device.type) and x.dtype != torch.float64:
         dtype = torch.get_autocast_dtype(x.device.type)
         x, weight, bias = x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype)
+    if is_transformed():
+        exchange, sides, padding = _halo_exchange(weight, axis)
+        return _CONVOLUTIONS[x.dim()](pad(apply_operator(exchange, x), sides), weight, bias, padding=padding)
     return _Convolution.apply(x, weight, bias, axis)  # type: ignore[no-any-return,no-untyped-call]
+
+
+def _halo_exchange(weight: torch.Tensor, axis: DomainAxis) -> tuple[Operator, list[int], list[int]]:
+    """The steps of `row_convolution`: the exchange, the zeros at the ends of the image, and the padding of the rest."""
+    dims, halo = weight.dim() - 2, weight.shape[2] // 2
+    sides = [0, 0] * (dims - 1) + [halo * (axis.rank == 0), halo * (axis.rank == axis.size - 1)]
+    return with_borders(axis, halo, -dims), sides, [0] + [halo] * (dims - 1)
+
+
+def _differentiable_gradients(
+    gradient: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, axis: DomainAxis, wanted: Sequence[bool]
+) -> tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]:
+    """Those of `_Convolution`, by the steps of `_halo_exchange`."""
+    exchange, sides, padding = _halo_exchange(weight, axis)
+    of_x, of_weight, of_bias = _backward(gradient, pad(apply_operator(exchange, x), sides), weight, padding, wanted)
+    if of_x is not None:
+        of_x = apply_transposed(exchange, pad(of_x, [-side for side in sides]))
+    return of_x, of_weight, of_bias
 
 
 class _Convolution(torch.autograd.Function):
@@ -72,17 +96,18 @@ class _Convolution(torch.autograd.Function):
         return output
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         x, weight, before, after = ctx.saved_tensors
+        if not is_ordinary_backward(gradient):
+            return *_differentiable_gradients(gradient, x, weight, ctx.axis, ctx.needs_input_grad[:3]), None
         halo, wanted = weight.shape[2] // 2, ctx.needs_input_grad[:2]
         inside = [0, 0] * (x.dim() - 3)  # no padding in the dims after the rows
         of_before = of_after = of_upper = of_lower = None
         if before is not None:
-            seen = torch.nn.functional.pad(gradient[:, :, :halo], (*inside, halo - 1, 0))
+            seen = pad(gradient[:, :, :halo], (*inside, halo - 1, 0))
             of_before, of_upper = _border_backward(seen, before, weight[:, :, :halo], wanted)
         if after is not None:
-            seen = torch.nn.functional.pad(gradient[:, :, -halo:], (*inside, 0, halo - 1))
+            seen = pad(gradient[:, :, -halo:], (*inside, 0, halo - 1))
             of_after, of_lower = _border_backward(seen, after, weight[:, :, -halo:], wanted)
         arriving = ctx.axis.swap(of_before, of_after) if wanted[0] else None
         of_x, of_weight, of_bias = _backward(
@@ -143,25 +168,46 @@ class ImageNorm(torch.nn.GroupNorm):
 
 def normalise(x: torch.Tensor, mean: Change, eps: float = EPS) -> torch.Tensor:
     """Normalise to mean 0 and variance 1, where `mean` computes the mean over all ranks. All of these ranks."""
-    return _Normalised.apply(x, mean, eps)  # type: ignore[no-any-return,no-untyped-call]
+    if is_transformed():
+        centred = _wide(x) - _spread(mean, _wide(x))
+        return (centred * (_spread(mean, centred * centred) + eps).rsqrt()).to(x.dtype)
+    return _Normalised.apply(x, mean, eps)[0]  # type: ignore[no-any-return,no-untyped-call]
+
+
+def _spread(mean: Change, x: torch.Tensor) -> torch.Tensor:
+    """The mean in the place of each element: an operator that is its own transpose."""
+
+    def spread(array: torch.Tensor) -> torch.Tensor:
+        return mean(array).expand_as(array)  # type: ignore[no-any-return]
+
+    return apply_operator(Operator(spread, spread), x)
 
 
 class _Normalised(torch.autograd.Function):
-    """Normalisation to mean 0 and variance 1, and its backward; 16-bit numbers are summed in 32 bits, as in torch."""
+    """Normalisation to mean 0 and variance 1, and its backward; 16-bit numbers are summed in 32 bits, as in torch.
+
+    The factor is the second result, so that autograd knows how it depends on the input, which is not kept.
+    """
 
     @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, mean: Change, eps: float) -> torch.Tensor:
+    def forward(ctx: Any, x: torch.Tensor, mean: Change, eps: float) -> tuple[torch.Tensor, torch.Tensor]:
         normal, scale = normalised(mean, _wide(x.detach()), eps)
-        normal = normal.to(x.dtype)
+        normal, scale = normal.to(x.dtype), scale.expand_as(x)
         ctx.mean = mean
         ctx.save_for_backward(normal, scale)
-        return normal  # type: ignore[no-any-return]
+        ctx.set_materialize_grads(False)
+        return normal, scale
 
     @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+    def backward(
+        ctx: Any, gradient: torch.Tensor | None, of_scale: torch.Tensor | None
+    ) -> tuple[torch.Tensor, None, None]:
         normal, scale = ctx.saved_tensors
-        before = gradient_before(ctx.mean, _wide(gradient), _wide(normal), scale)
+        gradient = torch.zeros_like(normal) if gradient is None else gradient
+        mean = ctx.mean if is_ordinary_backward(gradient) else partial(_spread, ctx.mean)
+        before = gradient_before(mean, _wide(gradient), _wide(normal), scale)
+        if of_scale is not None:
+            before = before - scale * scale * normal * _spread(ctx.mean, of_scale)
         return before.to(gradient.dtype), None, None
 
 
@@ -202,21 +248,6 @@ def to_samples(x: torch.Tensor, axis: DomainAxis, rows: Sequence[range], dim: in
     at = x.dim() + dim
     before, behind = x.shape[1:at], x.shape[at + 1 :]
     images = x.reshape(len(x), before.numel(), x.shape[at], behind.numel())
-    whole: torch.Tensor = _ToSamples.apply(images, axis, rows)  # type: ignore[no-untyped-call]
+    exchange = Operator(partial(axis.to_samples, rows=rows), partial(axis.to_rows, rows=rows, samples=len(x)))
+    whole = apply_operator(exchange, images)
     return whole.reshape(len(whole), *before, whole.shape[2], *behind)
-
-
-class _ToSamples(torch.autograd.Function):
-    """Exchange of rows for samples, and its backward."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, axis: DomainAxis, rows: Sequence[range]) -> torch.Tensor:
-        ctx.exchanged = axis, rows, len(x)
-        whole: torch.Tensor = axis.to_samples(x.detach(), rows)
-        return whole
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
-        axis, rows, samples = ctx.exchanged
-        return axis.to_rows(gradient, rows, samples), None, None

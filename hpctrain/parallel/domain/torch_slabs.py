@@ -28,12 +28,13 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 _OF_ELEMENTS = {
@@ -203,7 +204,7 @@ class RowsMode(TorchFunctionMode):
         number, start = max(0, *before, *after), self.own(rows).start
         rows.check_border(number)
         if number:
-            x = _WithBorders.apply(x, number, self.axis, dim)  # type: ignore[no-untyped-call]
+            x = apply_operator(with_borders(self.axis, number, dim), x)
             start -= number if rank else 0
         first, last = wanted[rank]
         begin = max(first, 0)
@@ -231,14 +232,15 @@ class RowsMode(TorchFunctionMode):
         return self.take(x, rows, wanted, outside), results
 
     def add_up(self, x: torch.Tensor) -> torch.Tensor:
-        """The sum over the ranks, on each."""
-        return _SumOverRanks.apply(x, self.axis)  # type: ignore[no-any-return,no-untyped-call]
+        """The sum over the ranks, on each. All ranks use it, so its gradients are summed too."""
+        add_up = partial(_sum_of_copy, self.axis)
+        return apply_operator(Operator(add_up, add_up, takes_stacks=True), x)
 
     def whole(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """All rows, on each rank."""
         apart = x.unflatten(rows.dim, (rows.merged, len(self.own(rows))))  # type: ignore[no-untyped-call]
-        all_rows: torch.Tensor = _Gather.apply(apart, rows, self.axis)  # type: ignore[no-untyped-call]
-        return all_rows.flatten(rows.dim - 1, rows.dim)
+        gather = Operator(partial(_gather, self.axis, rows), partial(_sum_own_rows, self.axis, rows), takes_stacks=True)
+        return apply_operator(gather, apart).flatten(rows.dim - 1, rows.dim)
 
     def complete(self, x: torch.Tensor) -> torch.Tensor:
         """The same tensor, with all rows if it has those of images."""
@@ -251,62 +253,45 @@ def rows_of(x: Any) -> Rows | None:
     return getattr(x, "_rows", None)
 
 
-class _WithBorders(torch.autograd.Function):
-    """This rank's rows between some rows of both neighbours."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, number: int, axis: DomainAxis, dim: int) -> torch.Tensor:
-        ctx.given = number, axis, dim
-        has_before, has_after = axis.rank > 0, axis.rank < axis.size - 1
-        first, last = x.detach().narrow(dim, 0, number), x.detach().narrow(dim, x.shape[dim] - number, number)
-        before, after = axis.swap(first if has_before else None, last if has_after else None)()
-        return torch.cat([its for its in (before, x, after) if its is not None], dim)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None, None]:
-        number, axis, dim = ctx.given
-        above, below = number * (axis.rank > 0), number * (axis.rank < axis.size - 1)
-        of_before, own, of_after = gradient.split_with_sizes([above, gradient.shape[dim] - above - below, below], dim)
-        before, after = axis.swap(of_before if above else None, of_after if below else None)()
-        own = own.clone()
-        if before is not None:
-            own.narrow(dim, 0, number).add_(before)
-        if after is not None:
-            own.narrow(dim, own.shape[dim] - number, number).add_(after)
-        return own, None, None, None
+def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:
+    """The halo exchange: this rank's rows between a number of rows of each neighbour. `dim` counts from the end."""
+    given = axis, number, dim
+    return Operator(partial(_join_borders, *given), partial(_return_borders, *given), takes_stacks=True)
 
 
-class _SumOverRanks(torch.autograd.Function):
-    """A sum that all ranks get and use: so their gradients are summed too."""
-
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, axis: DomainAxis) -> torch.Tensor:
-        ctx.axis = axis
-        return axis.sum(x.detach().clone())  # type: ignore[no-any-return]
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return ctx.axis.sum(gradient.clone()), None
+def _join_borders(axis: DomainAxis, number: int, dim: int, x: torch.Tensor) -> torch.Tensor:
+    first, last = x.narrow(dim, 0, number), x.narrow(dim, x.shape[dim] - number, number)
+    before, after = axis.swap(first if axis.rank > 0 else None, last if axis.rank < axis.size - 1 else None)()
+    return torch.cat([rows for rows in (before, x, after) if rows is not None], dim)
 
 
-class _Gather(torch.autograd.Function):
-    """All rows, which all ranks get and use: so the gradients of a rank's rows are summed."""
+def _return_borders(axis: DomainAxis, number: int, dim: int, gradient: torch.Tensor) -> torch.Tensor:
+    above, below = number * (axis.rank > 0), number * (axis.rank < axis.size - 1)
+    of_before, own, of_after = gradient.split_with_sizes([above, gradient.shape[dim] - above - below, below], dim)
+    before, after = axis.swap(of_before if above else None, of_after if below else None)()
+    own = own.clone()
+    if before is not None:
+        own.narrow(dim, 0, number).add_(before)
+    if after is not None:
+        own.narrow(dim, own.shape[dim] - number, number).add_(after)
+    return own
 
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, rows: Rows, axis: DomainAxis) -> torch.Tensor:
-        ctx.given = rows, axis
-        at = x.dim() + rows.dim
-        shapes = [torch.Size([*x.shape[:at], len(its), *x.shape[at + 1 :]]) for its in rows.ranges]
-        arrays = axis.all_to_all([x.detach()] * axis.size, [its.numel() for its in shapes])
-        return torch.cat([array.reshape(shape) for array, shape in zip(arrays, shapes, strict=True)], at)
 
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
-        rows, axis = ctx.given
-        parts = gradient.split_with_sizes([*map(len, rows.ranges)], rows.dim)
-        own = parts[axis.rank]
-        arrays = axis.all_to_all(parts, [own.numel()] * axis.size)
-        return torch.stack(arrays).sum(0).reshape(own.shape), None, None
+def _sum_of_copy(axis: DomainAxis, x: torch.Tensor) -> torch.Tensor:
+    return axis.sum(x.clone(memory_format=torch.contiguous_format))  # type: ignore[no-any-return]
+
+
+def _gather(axis: DomainAxis, rows: Rows, x: torch.Tensor) -> torch.Tensor:
+    """All rows, on all ranks."""
+    at = x.dim() + rows.dim
+    shapes = [torch.Size([*x.shape[:at], len(own), *x.shape[at + 1 :]]) for own in rows.ranges]
+    arrays = axis.all_to_all([x] * axis.size, [shape.numel() for shape in shapes])
+    return torch.cat([array.reshape(shape) for array, shape in zip(arrays, shapes, strict=True)], at)
+
+
+def _sum_own_rows(axis: DomainAxis, rows: Rows, gradient: torch.Tensor) -> torch.Tensor:
+    """The transpose of `_gather`: all ranks use the rows of this one."""
+    parts = gradient.split_with_sizes([*map(len, rows.ranges)], rows.dim)
+    own = parts[axis.rank]
+    arrays = axis.all_to_all(parts, [own.numel()] * axis.size)
+    return torch.stack(arrays).sum(0).reshape(own.shape)

@@ -20,9 +20,9 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 
 from hpctrain.errors import ModelError
+from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.parallel.domain.torch_slabs import rows_of
 
@@ -87,6 +87,7 @@ class WeightGradients:
             if _has_formula(module) and not compiled and (in_halves or module.weight.numel() >= _LARGE)
         ]
         self._under_way: WeightHalf | None = None  # of the first half that is currently computed
+        self._task = -1  # autograd's number for that pass
         for layer in self._layers:
             layer.forward = partial(self._forward, layer)
 
@@ -97,7 +98,7 @@ class WeightGradients:
 
     def _forward(self, layer: Any, input: torch.Tensor) -> torch.Tensor:
         """Same as the layer, but autograd keeps other data."""
-        is_plain = layer.weight.is_leaf and not torch.is_autocast_enabled(input.device.type)
+        is_plain = layer.weight.is_leaf and not torch.is_autocast_enabled(input.device.type) and not is_transformed()
         if torch.is_grad_enabled() and is_plain and not rows_of(input):  # the formulas know no neighbouring rows
             return _Call.apply(self, layer, input, layer.weight, getattr(layer, "bias", None))  # type: ignore[no-any-return,no-untyped-call]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
@@ -124,6 +125,7 @@ class WeightGradients:
         parameters = [parameter for _, parameter in self._named if parameter.requires_grad]
         half = self._under_way = WeightHalf()
         leaves = [inputs] if inputs is not None and inputs.requires_grad else []
+        hook = result.register_hook(self._note_task)  # type: ignore[no-untyped-call]
         try:
             found = torch.autograd.grad(result, [*parameters, *leaves], allow_unused=True)
         except RuntimeError as error:
@@ -134,39 +136,44 @@ class WeightGradients:
                 'backward pass: use use_reentrant=False, or use parallel.schedule="1f1b"'
             ) from error
         finally:
-            self._under_way = None
+            self._under_way, self._task = None, -1
+            hook.remove()
         half.made.extend((p, its) for p, its in zip(parameters, found, strict=False) if its is not None)
         for leaf in leaves:
             leaf.grad = found[-1]
         return half
+
+    def _note_task(self, _: torch.Tensor) -> None:
+        """A model may call `autograd.grad` itself, even during this pass, if it computes activations again."""
+        self._task = torch._C._current_graph_task_id()
 
 
 class _Call(torch.autograd.Function):
     """One call of a layer."""
 
     @staticmethod
-    def forward(ctx: Any, its: WeightGradients, layer: Any, x: torch.Tensor, *parameters: Any) -> torch.Tensor:
+    def forward(ctx: Any, owner: WeightGradients, layer: Any, x: torch.Tensor, *parameters: Any) -> torch.Tensor:
         ctx.save_for_backward(x, parameters[0])
-        ctx.its = its, layer, parameters
+        ctx.given = owner, layer, parameters
         if isinstance(layer, torch.nn.Linear):
             return linear(x, layer.weight, layer.bias)
-        return type(layer).forward(layer, x)  # type: ignore[no-any-return]
+        return type(layer).forward(layer, x).detach()  # type: ignore[no-any-return]  # a view cannot be changed in place
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        its, layer, parameters = ctx.its
+        owner, layer, parameters = ctx.given
         x, weight = ctx.saved_tensors
         wanted = ctx.needs_input_grad[2:]
+        x = x if torch.is_grad_enabled() else x.detach()
 
         def make(weight: torch.Tensor, wanted: Sequence[bool]) -> Gradients:
-            if wanted[1] and its.add_in_place and _add(layer, gradient, x.detach()):
+            if wanted[1] and owner.add_in_place and _add(layer, parameters[0], gradient, x):
                 wanted = wanted[0], False, wanted[2]
-            return _FORMULAS[type(layer)](layer, gradient, x.detach(), weight, wanted)
+            return _FORMULAS[type(layer)](layer, gradient, x, weight, wanted)
 
-        if its._under_way is not None and any(wanted[1:]):
+        if owner._under_way is not None and any(wanted[1:]) and torch._C._current_graph_task_id() == owner._task:
             like_weight = gradient.new_empty(1).expand(weight.shape)  # whose values are no longer needed
-            its._under_way.layers.append((parameters, lambda later: make(like_weight, (False, *later))[1:]))
+            owner._under_way.layers.append((parameters, lambda later: make(like_weight, (False, *later))[1:]))
             wanted = wanted[0], False, False
         return None, None, *make(weight, wanted)
 
@@ -180,8 +187,8 @@ class _Later(torch.autograd.Function):
         return torch.zeros((), device=parameters[0].device)
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, _: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        refuse_second_derivative("the second half of a backward pass", 'use parallel.schedule="1f1b"')
         return None, *ctx.make(ctx.needs_input_grad[1:])
 
 
@@ -194,6 +201,9 @@ def _linear(
 def _convolution(
     layer: Any, gradient: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, wanted: Sequence[bool]
 ) -> Gradients:
+    if x.dim() < weight.dim():  # one sample, without a dim for samples
+        of_x, of_weight, of_bias = _convolution(layer, gradient[None], x[None], weight, wanted)
+        return None if of_x is None else of_x[0], of_weight, of_bias
     sizes = [layer.out_channels], layer.stride, layer.padding, layer.dilation, False, layer.output_padding, layer.groups
     return torch.ops.aten.convolution_backward(gradient, x, weight, *sizes, wanted)  # type: ignore[no-any-return]
 
@@ -206,11 +216,13 @@ def _embedding(
     return None, torch.ops.aten.embedding_dense_backward(gradient, x, *sizes) if wanted[1] else None, None
 
 
-def _add(layer: Any, gradient: torch.Tensor, x: torch.Tensor) -> bool:
+def _add(layer: Any, weight: torch.Tensor, gradient: torch.Tensor, x: torch.Tensor) -> bool:
     """Add the gradient of a layer's weight to that of earlier passes. Returns whether that was possible."""
-    weight, total = layer.weight, layer.weight.grad
+    total = weight.grad
     if total is None or total.dtype != gradient.dtype or weight._backward_hooks:
         return False
+    if not torch.autograd._is_checkpoint_valid() or not is_ordinary_backward(gradient):
+        return False  # `autograd.grad`, or a pass for only some inputs
     if isinstance(layer, torch.nn.Linear):
         add_matmul(total, gradient.reshape(-1, layer.out_features).T, x.reshape(-1, layer.in_features))
     elif type(layer) is torch.nn.Embedding and layer.padding_idx is None and not layer.scale_grad_by_freq:

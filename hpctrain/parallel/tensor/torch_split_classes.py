@@ -15,8 +15,9 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.loss import SplitClasses
-from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_autograd import eager, is_transformed
+from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 
 
 class SplitEmbedding(torch.nn.Embedding):
@@ -65,7 +66,7 @@ def split_cross_entropy(
     """
     positions = targets.numel() // max(len(targets), 1) or 1
     flat = outputs.reshape(-1, outputs.shape[-1])
-    loss, num_right = _SplitCrossEntropy.apply(  # type: ignore[no-untyped-call]
+    loss, num_right, _ = _SplitCrossEntropy.apply(  # type: ignore[no-untyped-call]
         flat, targets.reshape(-1), classes, label_smoothing
     )
     return loss / positions, num_right if positions == 1 else num_right / positions
@@ -122,6 +123,7 @@ _OF_SPLIT_LOGITS = {
 """Functions allowed on split logits: those that read attributes, and those that keep all classes."""
 
 
+@eager
 def cross_entropy(
     outputs: torch.Tensor,
     targets: torch.Tensor,
@@ -155,6 +157,9 @@ def cross_entropy(
         return torch.nn.functional.cross_entropy(flat, wanted, reduction=reduction, **options)
     classes, logits = outputs.classes, outputs.plain()
     counted = targets != ignore_index
+    if is_transformed():  # under vmap, neither shapes nor the code may depend on values
+        total = _losses(logits, targets * counted, classes, label_smoothing).masked_fill(~counted, 0).sum()
+        return total / counted.sum() if reduction == "mean" else total
     wanted = targets[counted]
     if len(wanted) and not 0 <= int(wanted.min()) <= int(wanted.max()) < classes.number:
         raise ModelError(
@@ -162,17 +167,42 @@ def cross_entropy(
         )
     rows = logits[counted]
     rows = rows.float() if rows.itemsize == 2 else rows
-    loss, _ = _SplitCrossEntropy.apply(rows, wanted, classes, label_smoothing)  # type: ignore[no-untyped-call]
+    loss, *_ = _SplitCrossEntropy.apply(rows, wanted, classes, label_smoothing)  # type: ignore[no-untyped-call]
     return loss / len(wanted) if reduction == "mean" else loss  # type: ignore[no-any-return]
 
 
+def _losses(logits: torch.Tensor, targets: torch.Tensor, classes: SplitClasses, smoothing: float) -> torch.Tensor:
+    """The loss of each position, from functions of torch. Raises an error of torch for unknown classes."""
+    axis, logits = classes.axis, logits.float() if logits.itemsize == 2 else logits
+    one_each = axis.gathering(Part.of(axis.size, axis.size, axis.rank))
+    logits = logits - apply_operator(one_each, logits.detach().amax(-1, keepdim=True)).amax(-1, keepdim=True)
+    checked = torch.arange(classes.number, device=targets.device).index_select(0, targets.reshape(-1))
+    of_target = (logits * _distribution(checked.reshape(targets.shape), classes, smoothing, logits.dtype)).sum(-1)
+    total, of_target = apply_operator(_of_ranks(axis), torch.stack([logits.exp().sum(-1), of_target]))
+    return total.log() - of_target
+
+
+def _of_ranks(axis: TensorAxis) -> Operator:
+    """The sum over the classes of all ranks, also if they divide positions between layers."""
+    return Operator(forward=axis.sum, takes_stacks=True)
+
+
+def _distribution(targets: torch.Tensor, classes: SplitClasses, smoothing: float, dtype: torch.dtype) -> torch.Tensor:
+    """The wanted probabilities of this rank's classes, (..., own classes)."""
+    own = torch.arange(classes.own.start, classes.own.stop, device=targets.device)
+    return (targets.unsqueeze(-1) == own).to(dtype) * (1 - smoothing) + smoothing / classes.number
+
+
 class _SplitCrossEntropy(torch.autograd.Function):
-    """Its gradient is computed in place in the array of exponentials."""
+    """Its gradient is computed in place in the array of exponentials.
+
+    The gradient is also a result, the third, so that autograd knows how it depends on the logits, which are not kept.
+    """
 
     @staticmethod
     def forward(
         ctx: Any, logits: torch.Tensor, targets: torch.Tensor, classes: SplitClasses, smoothing: float
-    ) -> tuple[torch.Tensor, torch.Tensor]:
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         rows = torch.arange(len(logits), device=logits.device)
         is_here = (targets >= classes.own.start) & (targets < classes.own.stop)
         places = (targets - classes.own.start).masked_fill(~is_here, 0)
@@ -191,11 +221,22 @@ class _SplitCrossEntropy(torch.autograd.Function):
         gradient[rows, places] -= is_here.to(gradient.dtype) * (1 - smoothing)
         if smoothing:
             gradient -= smoothing / classes.number
-        ctx.gradient = gradient
+        ctx.save_for_backward(gradient, targets)
+        ctx.set_materialize_grads(False)
+        ctx.given = classes, smoothing
         num_right = (statistics[rows, winner, 3] == targets).sum(dtype=torch.float64)
         ctx.mark_non_differentiable(num_right)
-        return loss, num_right
+        return loss, num_right, gradient
 
     @staticmethod
-    def backward(ctx: Any, loss: torch.Tensor, _: Any) -> tuple[torch.Tensor, None, None, None]:
-        return ctx.gradient * loss, None, None, None
+    def backward(
+        ctx: Any, of_loss: torch.Tensor | None, _: None, of_gradient: torch.Tensor | None
+    ) -> tuple[torch.Tensor | None, None, None, None]:
+        (gradient, targets), (classes, smoothing) = ctx.saved_tensors, ctx.given
+        of_logits = None if of_loss is None else gradient * apply_transposed(_of_ranks(classes.axis), of_loss)
+        if of_gradient is not None:  # the derivative of the softmax
+            softmax = gradient + _distribution(targets, classes, smoothing, gradient.dtype)
+            mean = apply_operator(classes.axis.made_and_used_by_all, (softmax * of_gradient).sum(1, keepdim=True))
+            second = softmax * (of_gradient - mean)
+            of_logits = second if of_logits is None else of_logits + second
+        return of_logits, None, None, None

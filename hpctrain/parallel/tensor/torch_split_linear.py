@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
 from hpctrain.nn.torch_matmul import linear, matmul
-from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
 
@@ -112,6 +112,7 @@ class SplitLinear(torch.nn.Linear):
         """The layer may have had another class, without the attributes of Linear."""
         return f"weight={tuple(self.weight.shape)}, bias={self.bias is not None}"
 
+    @eager
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """From (n, ..., inputs) to (n, ..., outputs), as many as this rank has of them."""
         weight = self.weight.T if self._is_transposed else self.weight
@@ -123,6 +124,8 @@ def split_linear(x: torch.Tensor, weight: torch.Tensor, before: Operator) -> tor
     """`_Product` as one function for a `TorchFunctionMode`: the domain axis treats it like torch's `linear`."""
     if has_torch_function_unary(x):
         return handle_torch_function(split_linear, (x,), x, weight, before)
+    if is_transformed():
+        return torch.nn.functional.linear(apply_operator(before, x), weight)
     return _Product.apply(x, weight, before)  # type: ignore[no-any-return,no-untyped-call]
 
 
@@ -139,9 +142,10 @@ class _Product(torch.autograd.Function):
         return linear(before.forward(x.detach()), weight, None)
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None, None]:
         x, weight = (its.to(gradient.dtype) for its in ctx.saved_tensors)  # autocast may have used another dtype
+        if not is_ordinary_backward(gradient):
+            return *_differentiable_gradients(gradient, x, weight, ctx.before, ctx.needs_input_grad), None
         rows, of_weight = gradient.reshape(-1, gradient.shape[-1]), None
         of_input = None
         if ctx.needs_input_grad[0]:
@@ -150,3 +154,13 @@ class _Product(torch.autograd.Function):
             x = ctx.before.forward(x)
             of_weight = matmul(rows.T, x.reshape(-1, x.shape[-1]))
         return of_input and of_input(), of_weight, None
+
+
+def _differentiable_gradients(
+    gradient: torch.Tensor, x: torch.Tensor, weight: torch.Tensor, before: Operator, wanted: Sequence[bool]
+) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+    """Those of `_Product`, for the input and the weight."""
+    of_input = apply_transposed(before, gradient @ weight) if wanted[0] else None
+    if not wanted[1]:
+        return of_input, None
+    return of_input, gradient.reshape(-1, len(weight)).T @ apply_operator(before, x).reshape(-1, weight.shape[1])

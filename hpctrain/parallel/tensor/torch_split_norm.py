@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
-from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.tensor.torch_split_linear import CONVOLUTIONS
 
@@ -74,4 +74,4 @@ def _group_norm(layer: torch.nn.GroupNorm, axis: TensorAxis, input: torch.Tensor
 
 def _mean(axis: TensorAxis, x: torch.Tensor, dims: tuple[int, ...], number: int) -> torch.Tensor:
     """The mean over `number` elements, of which each rank has some. All ranks use it, so its gradients are summed."""
-    return apply_operator(Operator(axis.sum, axis.sum), x.sum(dims, keepdim=True)) / number
+    return apply_operator(axis.made_and_used_by_all, x.sum(dims, keepdim=True)) / number
