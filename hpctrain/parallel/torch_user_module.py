@@ -32,8 +32,9 @@ from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
 from hpctrain.parallel.pipeline.torch_stage import TorchStage, keep_own
 from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
 from hpctrain.parallel.plan import schedule_of
-from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements, without_tied
+from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
+from hpctrain.parallel.tensor.torch_placed_names import without_tied
 from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.schedules.cut import chunk_ranges, cut_evenly

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,6 +36,7 @@ class RecordedPass:
         ended: their numbers, in the order in which they end.
         outputs: of the module.
         gradients: by the names of parameters.
+        input_gradients: of the tensors that were asked for; None if the outputs do not depend on one.
         buffers: by name, after the pass.
         drawing: names of layers that use random numbers themselves, such as dropout inside a function.
         error: raised by a layer.
@@ -45,6 +46,7 @@ class RecordedPass:
     ended: list[int] = field(default_factory=list)
     outputs: list[torch.Tensor] = field(default_factory=list)
     gradients: dict[str, torch.Tensor] = field(default_factory=dict)
+    input_gradients: Sequence[torch.Tensor | None] = ()
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
     drawing: set[str] = field(default_factory=set)
     error: Exception | None = None
@@ -62,10 +64,11 @@ def record_pass(
     forward: Callable[[], Any],
     directions: Directions = lambda _, output: torch.randn_like(output),
     keep: Keep = lambda _, gradient: gradient,
+    leaves: Sequence[torch.Tensor] = (),
 ) -> RecordedPass:
     """Make a pass in training mode, always with the same random numbers. Changes nothing.
 
-    `forward` runs the model, and returns its outputs.
+    `forward` runs the model, and returns its outputs. `leaves`: inputs of it whose gradients are recorded too.
     """
     seen, handles = RecordedPass(), []  # the hooks of layers are removed by `unchanged`
     running: list[int] = []
@@ -110,9 +113,10 @@ def record_pass(
             for name, parameter in named.items():
                 handles.append(parameter.register_hook(partial(take, name)))  # type: ignore[no-untyped-call]
             if losses:
-                torch.autograd.grad(losses, [*named.values()], allow_unused=True)
+                found = torch.autograd.grad(losses, [*leaves, *named.values()], allow_unused=True)
+                seen.input_gradients = found[: len(leaves)]
             seen.gradients = {name: kept[name] for name in named if name in kept}
-            seen.buffers = {name: its.clone() for name, its in model.named_buffers()}
+            seen.buffers = {name: buffer.detach().clone() for name, buffer in model.named_buffers()}
     except ModelError:
         raise
     except Exception as error:  # layers may raise any error for unsupported shapes

@@ -6,13 +6,10 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from itertools import chain
-from typing import Any
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
@@ -152,32 +149,24 @@ def own_placements(model: object) -> dict[str, LayerPlacement]:
     return as_placements(listing() if listing else getattr(model, "tp_plan", None) or {})
 
 
-def without_tied(model: Any, placements: Mapping[str, LayerPlacement]) -> dict[str, LayerPlacement]:
-    """These without layers that share weights with others, perhaps in another stage: each rank there has them whole.
-
-    For placements that a torch module defines itself, which may be used without stages too.
-    """
-    layers = dict(model.named_modules())
-    weights = {name: [*map(id, layer.parameters(recurse=False))] for name, layer in layers.items()}
-    uses = Counter(chain.from_iterable(weights.values()))
-    placed = by_layer(placements, layers)
-    return {name: placed[name] for name in placed if all(uses[weight] == 1 for weight in weights[name])}
-
-
-def by_layer(placements: Mapping[str, LayerPlacement], layers: Iterable[str]) -> dict[str, LayerPlacement]:
+def by_layer(
+    placements: Mapping[str, LayerPlacement], layers: Iterable[str], aliases: Mapping[str, str] | None = None
+) -> dict[str, LayerPlacement]:
     """The placement of each layer that has one.
 
-    In a pattern, `*` matches anything between two dots, and at the beginning any path.
+    In a pattern, `*` matches anything between two dots, and at the beginning any path. `aliases`: for layers that
+    have one, a second name that patterns may match.
 
     Raises ModelError for a pattern that matches no layer, with the most similar name, and for a layer with two
     placements.
     """
     names = [name for name in layers if name]
+    second = {name: (aliases or {}).get(name) or name for name in names}
     patterns: dict[str, str] = {}
     for pattern in placements:
-        fitting = [name for name in names if _fits(pattern, name)]
+        fitting = [name for name in names if _fits(pattern, name) or _fits(pattern, second[name])]
         if not fitting:
-            known = [*dict.fromkeys(map(as_pattern, names)), *names]
+            known = [*dict.fromkeys(map(as_pattern, second.values())), *names]
             meant = get_close_matches(pattern, known, n=1)
             hint = f'did you mean "{meant[0]}"?' if meant else f"available: {', '.join(known[:8])}"
             raise ModelError(f'placements: no layer of the model is called "{pattern}"; {hint}')

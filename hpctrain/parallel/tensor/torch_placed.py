@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar
 
 import torch
-from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import among_zeros, take_part
@@ -22,7 +21,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
-from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.tensor.placements import (
     Column,
@@ -31,27 +30,21 @@ from hpctrain.parallel.tensor.placements import (
     Replicated,
     Row,
     Split,
-    by_layer,
     parameter_parts,
     parts_of_linear,
 )
+from hpctrain.parallel.tensor.torch_computed_weights import Convert, as_ordinary, convert_layer, is_computed
+from hpctrain.parallel.tensor.torch_placed_names import outermost, placed_layers
+from hpctrain.parallel.tensor.torch_split_attention import attention_parts, is_attention, split_heads
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
 from hpctrain.parallel.tensor.torch_split_conv import share_channels
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts, DropoutCalls, split_dropout
 from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, split_linear
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
+from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.torch_same_samples import agree_on
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
-
-_UNDIVIDED_ATTENTION = (
-    'placements: "{0}" is a torch.nn.MultiheadAttention, which ranks cannot divide, because its function uses all '
-    "weights at once: omit its placements, and each rank computes all of it. To divide its heads, replace it by a "
-    "layer that has a torch.nn.Linear each for query, key, value and projection, and calls torch.nn.functional."
-    "scaled_dot_product_attention(query, key, value) with self.num_heads heads, and use "
-    '{{"{0}": divided("num_heads"), "{0}.query": column(), "{0}.key": column(), "{0}.value": column(), '
-    '"{0}.projection": row()}}'
-)
 
 
 @dataclass(frozen=True)
@@ -61,10 +54,12 @@ class PlacementFindings:
     Attributes:
         dropouts: names of dropout layers that get divided activations.
         partial: parameters that all ranks have completely, but for which each computes only a part of the gradient.
+        partial_inputs: numbers of the input tensors whose gradients would differ from those of one process.
     """
 
     dropouts: Mapping[str, Cuts] = field(default_factory=dict)
     partial: Sequence[str] = ()
+    partial_inputs: Sequence[int] = ()
 
 
 class PlacedLayers:
@@ -93,7 +88,7 @@ class PlacedLayers:
         """
         self.model, self.axis, self._ranks = model, axis, group
         self._layers: dict[str, torch.nn.Module] = dict(model.named_modules())
-        self.placements = by_layer(placements, self._layers)
+        self.placements = placed_layers(placements, self._layers)
         self._place_embeddings()
         self.parts: dict[str, Parts] = {}
         self._matrices: dict[str, Matrix] = {}  # matrices of the linear layers with a placement
@@ -103,6 +98,7 @@ class PlacedLayers:
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
         for name, placement in self.placements.items():
             self._check(name, placement)
+        self._computed = {name: self.parts.pop(name) for name in [*self.parts] if is_computed(model, name)}
         self._tied = self._names_of_tied()
         for name in self._tied:
             del self.parts[name]
@@ -112,7 +108,7 @@ class PlacedLayers:
     def _place_embeddings(self) -> None:
         """An embedding that shares its weights with a divided last layer is divided in the same way, by tokens."""
         heads = {
-            getattr(self._layers[name], "weight", None)
+            self._layers[name]._parameters.get("weight")
             for name, placed in self.placements.items()
             if type(placed) is Column
         }
@@ -121,11 +117,7 @@ class PlacedLayers:
                 self.placements.setdefault(name, Row())
 
     def _check(self, name: str, placement: LayerPlacement) -> None:
-        layer, size = self._layers[name], self.axis.size
-        for attention in (name, name.rpartition(".")[0]):
-            kind = type(self._layers[attention])
-            if kind.forward is torch.nn.MultiheadAttention.forward and not isinstance(placement, Replicated):
-                raise ModelError(_UNDIVIDED_ATTENTION.format(attention))
+        layer, size = as_ordinary(self._layers[name]), self.axis.size
         if isinstance(placement, Divided):
             for attribute in placement.attributes:
                 number = getattr(layer, attribute, None)
@@ -140,6 +132,8 @@ class PlacedLayers:
                         f'placements: "{name}" has {attribute}={number}, which is not a multiple of tensor={size}: '
                         f"use for example {number // size * size or size}"
                     )
+            if is_attention(layer):
+                self.parts |= {f"{name}.{own}": parts for own, parts in attention_parts(layer, self.axis).items()}
         elif isinstance(placement, Split):
             length = num_features(layer)
             groups = getattr(layer, "num_groups", 1)
@@ -255,7 +249,7 @@ class PlacedLayers:
     def keep(self, stage: torch.nn.Module) -> None:
         """Restrict this to the stage of the module on this rank, whose layers keep their names. Before `place`."""
         here = dict(stage.named_modules())
-        self.model = stage
+        self.model, self._found = stage, replace(self._found, partial_inputs=())  # it may get other inputs
         self._layers = {name: layer for name, layer in self._layers.items() if here.get(name) is layer}
         self.placements = {name: placement for name, placement in self.placements.items() if name in self._layers}
         self._dropouts = {name: cuts for name, cuts in self._dropouts.items() if name in here}
@@ -292,7 +286,10 @@ class PlacedLayers:
         """Make layers compute this rank's part."""
         for name, placement in self.placements.items():
             layer = self._layers[name]
-            if isinstance(placement, Divided):
+            if is_attention(layer) and isinstance(placement, Divided):
+                self._undo.append(split_heads(layer, self.axis))
+                self._undo.append(layer.register_forward_pre_hook(lambda *_: None).remove)  # as below
+            elif isinstance(placement, Divided):
                 for attribute in placement.attributes:
                     number = getattr(layer, attribute)
                     setattr(layer, attribute, number // self.axis.size)
@@ -300,16 +297,17 @@ class PlacedLayers:
             elif isinstance(placement, Replicated):
                 self._undo.append(layer.register_forward_hook(self._sum_gradient).remove)
             elif isinstance(placement, Split):
-                self._undo.append(share_features(layer, self.axis))
+                self._convert(name, partial(share_features, axis=self.axis))
             else:
                 inputs, outputs = self.parts_of_layer(name)
                 gathers = getattr(placement, "gather", False)
-                self._undo.append(_take(layer, self._matrices[name], self.axis, inputs, outputs, gathers))
+                self._convert(name, partial(_take, self._matrices[name], self.axis, inputs, outputs, gathers))
                 # torch.nn.TransformerEncoderLayer evaluates the weights of layers without hooks itself, not by them.
                 self._undo.append(layer.register_forward_pre_hook(lambda *_: None).remove)
                 if self._ranks and isinstance(placement, Column) and placement.for_loss:
                     classes = SplitClasses(self.axis, outputs.ranges[0], outputs.length)
-                    self._undo.append(layer.register_forward_hook(partial(_as_logits, classes)).remove)
+                    last = outermost(name, self._layers)
+                    self._undo.append(last.register_forward_hook(partial(_as_logits, classes)).remove)
         for name, layer in self._layers.items():
             has_parts = any(placed.startswith(f"{name}.") for placed in self.placements)
             if has_parts and isinstance(layer, torch.nn.TransformerEncoderLayer):
@@ -319,14 +317,23 @@ class PlacedLayers:
             self._undo.append(split_dropout(self._layers[name], calls, self.axis))
             self._undo.append(self.model.register_forward_pre_hook(calls.begin_pass).remove)
         if self._partial:
-            self._undo.append(_PartialGradients(self.model, self._partial, self.axis.sum).close)
+            self._undo.append(PartialGradients(self.model, self._partial, self.axis).close)
+        if self._found.partial_inputs:
+            refuse = partial(refuse_input_gradients, self._found.partial_inputs)
+            self._undo.append(self.model.register_forward_pre_hook(refuse, with_kwargs=True).remove)
         if self._ranks:
             agree = self.model.register_forward_pre_hook(lambda _, *given: self.agree(*given), with_kwargs=True)
             self._undo.append(agree.remove)
 
+    def _convert(self, name: str, convert: Convert) -> None:
+        computed = {
+            own: self._computed[key] for own in ("weight", "bias") if (key := f"{name}.{own}") in self._computed
+        }
+        self._undo.append(convert_layer(self._layers[name], computed, self.axis, convert))
+
     def _sum_gradient(self, _: Any, __: Any, output: torch.Tensor) -> torch.Tensor:
         """Each rank uses only a part of an activation that all have, so the gradients are summed."""
-        return apply_operator(Operator(backward=self.axis.sum), output)
+        return apply_operator(self.axis.made_by_all.transposed, output)
 
     def _disarrange(self) -> None:
         while self._undo:
@@ -370,7 +377,7 @@ def copy_structure(model: torch.nn.Module) -> torch.nn.Module:
 
 
 def _take(
-    layer: torch.nn.Module, matrix: Matrix, axis: TensorAxis, inputs: Part, outputs: Part, gathers: bool
+    matrix: Matrix, axis: TensorAxis, inputs: Part, outputs: Part, gathers: bool, layer: torch.nn.Module
 ) -> Callable[[], None]:
     """Make a layer compute with this rank's parameters; returns a function that undoes this."""
     if isinstance(layer, torch.nn.Embedding):
@@ -418,64 +425,3 @@ def _compute_padded(layer: torch.nn.TransformerEncoderLayer) -> Callable[[], Non
 
     layer.forward = padded  # type: ignore[method-assign]
     return partial(delattr, layer, "forward")
-
-
-class _PartialGradients:
-    """Sums the gradients of parameters that are complete on every rank, if each rank computes only a part of them.
-
-    Only gradients from the module itself are summed. Other gradients, such as that of a penalty in the loss, are the
-    same on all ranks.
-    """
-
-    def __init__(
-        self,
-        model: torch.nn.Module,
-        parameters: Sequence[torch.nn.Parameter],
-        add_up: Callable[[torch.Tensor], torch.Tensor],
-    ) -> None:
-        """`add_up` returns the sum over the ranks, which all call it in the same order."""
-        partial_ones = {*parameters}
-        self._places: list[tuple[dict[str, Any], str, torch.nn.Parameter]] = [
-            (module._parameters, name, parameter)
-            for module in model.modules()
-            for name, parameter in module._parameters.items()
-            if parameter in partial_ones
-        ]
-        self._add_up = add_up
-        self._depth = 0  # of calls: stages, and activations that are computed again, begin inside the model
-        self._hooks: list[RemovableHandle] = []
-        for module in model.modules():
-            if not partial_ones.isdisjoint(module.parameters()):
-                self._hooks.append(module.register_forward_pre_hook(self._begin))
-                self._hooks.append(module.register_forward_hook(self._end, always_call=True))
-
-    def close(self) -> None:
-        """Remove the hooks."""
-        for hook in self._hooks:
-            hook.remove()
-
-    def _begin(self, *_: Any) -> None:
-        if not self._depth:
-            for parameters, name, parameter in self._places:
-                parameters[name] = _SumGradient.apply(parameter, self._add_up)  # type: ignore[no-untyped-call]
-        self._depth += 1
-
-    def _end(self, *_: Any) -> None:
-        self._depth = max(self._depth - 1, 0)  # others' hooks may have failed before `_begin`
-        if not self._depth:
-            for parameters, name, parameter in self._places:
-                parameters[name] = parameter
-
-
-class _SumGradient(torch.autograd.Function):
-    """The same numbers, in the same memory."""
-
-    @staticmethod
-    def forward(ctx: Any, parameter: torch.Tensor, add_up: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
-        ctx.add_up = add_up
-        with torch._C.DisableTorchFunctionSubclass():  # it may be freed until its own module computes
-            return parameter.detach()
-
-    @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return ctx.add_up(gradient), None

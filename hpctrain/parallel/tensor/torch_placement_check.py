@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, combinations
+from itertools import chain, combinations, count
 from typing import Any
 
 import torch
@@ -32,7 +32,7 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, Unmat
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
-from hpctrain.tracing.torch_pytree import call_with, tensors_in
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (
     LayerCall,
     RecordedPass,
@@ -70,7 +70,10 @@ def check(
                     expected[name] = condensed(take_part(gradient, its[name]))
             return condensed(gradient)
 
-        whole = record_pass(model, lambda: call_with(model, example_inputs), keep=keep)
+        derived = [number for number, x in enumerate(tensors_in(example_inputs)) if x.is_floating_point()]
+        whole = _record(model, example_inputs, derived, keep=keep)
+        if whole.error and derived:  # the model need not be differentiable with respect to its inputs
+            derived, whole = [], _record(model, example_inputs, [], keep=keep)
         if whole.error:
             raise ModelError(
                 f"example_inputs: the model raises an error for them, in float64 as in all checks: {whole.error}"
@@ -79,9 +82,10 @@ def check(
         _refuse_blind(whole, smallest)
 
         def compute(placements: Mapping[str, LayerPlacement]) -> tuple[Sequence[_Explanation], PlacementFindings]:
-            ranks = _compute(model, placements, example_inputs, num_ranks, whole, PlacementFindings())
+            of_ranks = partial(_compute, model, placements, example_inputs, derived, num_ranks, whole)
+            ranks = of_ranks(PlacementFindings())
             if dropouts := _split_dropouts(model, whole, ranks[-1][1]):
-                ranks = _compute(model, placements, example_inputs, num_ranks, whole, PlacementFindings(dropouts))
+                ranks = of_ranks(PlacementFindings(dropouts))
             explanations = [
                 _Explanation(placed, whole, own, expected, smallest)
                 for (placed, own), expected in zip(ranks, of_parts, strict=True)
@@ -92,9 +96,9 @@ def check(
         # first the rank that made the others fail
         for its in sorted(ranks, key=lambda its: isinstance(its.own.error, UnmatchedSumError)):
             its.outputs()
-        wrong, partial = _gradients(whole, ranks, smallest)
+        wrong, in_parts = _gradients(whole, ranks, smallest)
         if wrong:
-            used = ranks[0].used_in_parts(partial)
+            used = ranks[0].used_in_parts(in_parts)
             for some in chain.from_iterable(combinations(used, number) for number in (1, 2)):
                 changed, _ = compute({**placements, **dict.fromkeys(some, replicated())})
                 if not _gradients(whole, changed, smallest)[0]:
@@ -105,13 +109,26 @@ def check(
                 "uses only some outputs of an undivided layer, whose gradients must be summed. Place "
                 f"{' and '.join(map(_quoted, used)) or 'that layer'} by replicated()"
             )
-        return PlacementFindings(found.dropouts, partial)
+        differing = {place for rank in ranks for place in rank.differing_inputs()}
+        return PlacementFindings(found.dropouts, in_parts, [derived[place] for place in sorted(differing)])
+
+
+def _record(model: torch.nn.Module, inputs: Any, derived: Sequence[int], **how: Any) -> RecordedPass:
+    """A pass with the gradients of the input tensors that have these numbers. `how`: see `record_pass`."""
+    leaves = {number: x.detach().requires_grad_() for number, x in enumerate(tensors_in(inputs)) if number in derived}
+
+    def forward() -> Any:
+        numbers = count()  # of copies, which the model may change in place
+        return call_with(model, each_tensor(inputs, lambda x: leaves.get(next(numbers), x).clone()))
+
+    return record_pass(model, forward, leaves=[*leaves.values()], **how)
 
 
 def _compute(
     model: torch.nn.Module,
     placements: Mapping[str, LayerPlacement],
     inputs: Any,
+    derived: Sequence[int],
     num_ranks: int,
     whole: RecordedPass,
     found: PlacementFindings,
@@ -130,10 +147,8 @@ def _compute(
         return own if own.shape == output.shape else output  # a wrong shape is refused later
 
     def compute(rank: int) -> RecordedPass:
-        own = placed[rank].model
-        return record_pass(
-            own, lambda: call_with(own, inputs), partial(directions, rank), lambda _, gradient: condensed(gradient)
-        )
+        own, of_rank = placed[rank].model, partial(directions, rank)
+        return _record(own, inputs, derived, directions=of_rank, keep=lambda _, gradient: condensed(gradient))
 
     return [*zip(placed, ranks.run(compute), strict=True)]
 
@@ -349,6 +364,15 @@ class _Explanation:
             if name not in self.own.gradients or not is_same(self.own.gradients[name], expected, self._smallest):
                 found.append(name)
         return found
+
+    def differing_inputs(self) -> list[int]:
+        """The places of those recorded gradients of inputs that are not the ones of one process."""
+        pairs = zip(self.own.input_gradients, self._whole.input_gradients, strict=True)
+        return [
+            place
+            for place, (own, expected) in enumerate(pairs)
+            if expected is not None and (own is None or not is_same(own, expected, self._smallest))
+        ]
 
     def has_part(self, name: str) -> bool:
         """Whether this rank has only a part of that parameter."""

@@ -370,46 +370,43 @@ def test_a_job_finds_the_classes_of_a_layer_whose_weights_are_also_an_embedding(
 
 
 class Attending(torch.nn.Module):
-    def __init__(self, attention: torch.nn.Module) -> None:
+    def __init__(self, heads: int = HEADS) -> None:
         super().__init__()
-        self.attention = attention
+        self.attention = torch.nn.MultiheadAttention(WIDTH, heads, batch_first=True)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.attention(x)
-
-
-class ByHand(torch.nn.Module):
-    """As the message describes it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.num_heads = HEADS
-        self.query, self.key, self.value, self.projection = (torch.nn.Linear(WIDTH, WIDTH) for _ in range(4))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        layers = self.query, self.key, self.value
-        given = (its(x).unflatten(-1, (self.num_heads, -1)).transpose(1, 2) for its in layers)
-        return self.projection(scaled_dot_product_attention(*given).transpose(1, 2).flatten(2))
+        return self.attention(x, x, x)[0]
 
 
 @pytest.mark.parametrize(
     "placements",
-    [{"attention": divided("num_heads")}, {"attention": column(3)}, {"attention.out_proj": row()}],
-    ids=str,
+    [{"attention": divided("num_heads")}, {"attention": column(3), "attention.out_proj": row()}],
+    ids=["heads", "column and row"],
 )
-def test_attention_of_torch_is_refused_with_what_can_be_divided(placements: dict[str, Any]) -> None:
-    with pytest.raises(ModelError, match=r'"attention" is a torch\.nn\.MultiheadAttention.* omit its') as refused:
-        check(Attending(torch.nn.MultiheadAttention(WIDTH, HEADS, batch_first=True)), placements)
-    advised = eval(str(refused.value).partition(" and use ")[2], {"divided": divided, "column": column, "row": row})
-    assert check(Attending(ByHand()), advised)["attention.query.weight"] == (WIDTH // 2, WIDTH)
+def test_attention_of_torch_is_divided_by_heads(placements: dict[str, Any]) -> None:
+    assert check(Attending(), placements) == {
+        "attention.in_proj_weight": (3 * WIDTH // 2, WIDTH),
+        "attention.in_proj_bias": (3 * WIDTH // 2,),
+        "attention.out_proj.weight": (WIDTH, WIDTH // 2),
+    }
+    with pytest.raises(ModelError, match='"attention" has num_heads=3, which is not a multiple of tensor=2'):
+        check(Attending(3), placements)
+
+
+@pytest.mark.parametrize("placements", [{"attention": row()}, {"attention.out_proj": row()}], ids=str)
+def test_other_placements_of_attention_are_refused_with_the_right_one(placements: dict[str, Any]) -> None:
+    with pytest.raises(ModelError, match=r'MultiheadAttention.* use \{"attention": divided\("num_heads"\)\}'):
+        check(Attending(), placements)
 
 
 @pytest.mark.parametrize("lengths", [[7, 7], [7, 4]], ids=["whole", "padded"])
-def test_ranks_evaluate_an_encoder_of_torch_together(lengths: list[int]) -> None:
+@pytest.mark.parametrize("divides", ["linear", "self_attn", ""])
+def test_ranks_evaluate_an_encoder_of_torch_together(lengths: list[int], divides: str) -> None:
     """Without gradients, torch has faster functions for it, which would see only the weights of this rank."""
     layer = torch.nn.TransformerEncoderLayer(WIDTH, HEADS, 2 * WIDTH, batch_first=True)
     model = torch.nn.TransformerEncoder(layer, 2, torch.nn.LayerNorm(WIDTH)).eval()
-    placements = {"layers.*.linear1": column(), "layers.*.linear2": row()}
+    placements = {"layers.*.linear1": column(), "layers.*.linear2": row(), "layers.*.self_attn": divided("num_heads")}
+    placements = {pattern: placement for pattern, placement in placements.items() if divides in pattern}
     ranks = SimulatedRanks(2, torch.device("cpu"))
     placed = [PlacedLayers(copy_structure(model), placements, axis) for axis in ranks.axes]
     for its in placed:
