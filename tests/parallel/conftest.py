@@ -57,11 +57,13 @@ class Needs(NamedTuple):
     min_ranks: int
     mpi: bool
     whole_launch: bool
+    most_ranks: int | None
 
     def fit(self, place: Place, launched: int) -> bool:
         """Whether it can run in such a world, in a launch of so many ranks."""
         fits_launch = not self.whole_launch or place.size == launched
-        return fits_launch and self.min_ranks <= place.size and (place.has_mpi or not self.mpi)
+        fits_size = self.min_ranks <= place.size <= (self.most_ranks or place.size)
+        return fits_launch and fits_size and (place.has_mpi or not self.mpi)
 
 
 LARGEST_WORLD = 4  # of those that `make test` runs
@@ -104,6 +106,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("parallel")
     config.addinivalue_line("markers", "needs_mpi: a parallel test of MPI itself; left out of local ranks")
     config.addinivalue_line("markers", "whole_launch: a parallel test that joins the others itself; see --all-worlds")
+    config.addinivalue_line("markers", "most_ranks(n): a parallel test that is left out of larger worlds")
     config.stash[STDERR] = os.dup(2)
     world = join()
     rank, size = world.group.rank, world.group.size
@@ -282,10 +285,12 @@ def _size(item: pytest.Item) -> int:
 
 
 def _needs(item: pytest.Item) -> Needs:
+    most_ranks = item.get_closest_marker("most_ranks")
     return Needs(
         _min_ranks(item),
         item.get_closest_marker("needs_mpi") is not None,
         item.get_closest_marker("whole_launch") is not None,
+        most_ranks.args[0] if most_ranks else None,
     )
 
 

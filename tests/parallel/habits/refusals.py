@@ -1,0 +1,56 @@
+"""The record of the meshes that refuse a habit, in refused.txt, and its table in docs/habits.md.
+
+A mesh in the record refuses the habit on two nodes, at both widths. On one node, where ranks share their weights, it
+may also work.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from pathlib import Path
+
+from habits.habit import all_habits
+from habits.meshes import MESHES
+
+Pairs = set[tuple[str, str]]
+"""Names of a habit and of a mesh."""
+
+REFUSED = Path(__file__).with_name("refused.txt")
+OPEN = Path(__file__).with_name("open_cells.txt")
+"""Known to be wrong, and left out of the tests."""
+PAGE = Path(__file__).parents[3] / "docs" / "habits.md"
+_HEAD = "| habit | refused with |\n| --- | --- |\n"
+
+
+def read(path: Path) -> Pairs:
+    lines = (line.split() for line in path.read_text().splitlines())
+    return {(habit, mesh) for habit, *meshes in filter(None, lines) for mesh in meshes}
+
+
+def write(path: Path, pairs: Pairs) -> None:
+    """With empty lines, so that changes of neighbours can be merged."""
+    path.write_text("\n".join(f"{habit} {' '.join(meshes)}\n" for habit, meshes in _by_habit(pairs).items()))
+
+
+def page() -> str:
+    """The text of the page, with the table of the record at its end."""
+    habits, titles = all_habits(), defaultdict(list)
+    for name, meshes in _by_habit(read(REFUSED)).items():
+        titles[_in_short(meshes)].append(f"{habits[name].title} (`{name}`)")
+    rows = (f"| {title} | {meshes} |\n" for meshes in sorted(titles) for title in titles[meshes])
+    return PAGE.read_text().partition(_HEAD)[0] + _HEAD + "".join(rows)
+
+
+def _by_habit(pairs: Pairs) -> dict[str, list[str]]:
+    found = {habit: [mesh for mesh in MESHES if (habit, mesh) in pairs] for habit in all_habits()}
+    return {habit: meshes for habit, meshes in found.items() if meshes}
+
+
+def _in_short(names: list[str]) -> str:
+    """With the name of an axis for all meshes that have it."""
+    if len(names) == len(MESHES):
+        return "every mesh"
+    kinds = {axis: {name for name in MESHES if MESHES[name].has(axis)} for axis in ("tensor", "pipeline", "domain")}
+    kinds["shard_parameters"] = {name for name in MESHES if name.startswith("shard_parameters")}
+    whole = {kind: meshes for kind, meshes in kinds.items() if meshes <= {*names}}
+    return ", ".join([*whole, *(name for name in names if not any(name in meshes for meshes in whole.values()))])

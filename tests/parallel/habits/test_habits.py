@@ -1,0 +1,72 @@
+"""Each cell of the matrix equals one process, or is refused on all ranks as recorded.
+
+The first fault ends the run. To list all, use `python tests/parallel/habits`.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from habits import refusals
+from habits.cells import Cell, CellRun, cells_of
+from habits.habit import Habit, all_habits
+from hpctrain import CommunicationError, Group, InputError
+
+REFUSED, OPEN = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN)
+SEED = 0
+
+
+def cells(habit: Habit) -> list[Cell]:
+    return [cell for cell in cells_of([habit]) if (habit.name, cell.mesh.name) not in OPEN]
+
+
+def share() -> list[Cell]:
+    """A cell of each habit, more often a cheap one. It stays the same when habits are added."""
+    chosen = []
+    for habit in all_habits().values():
+        if candidates := cells(habit):
+            weights = [(1 if cell.width == "wide" else 4) * (1 if cell.mesh.ranks == 4 else 4) for cell in candidates]
+            chosen += Random(f"{SEED} {habit.name}").choices(candidates, weights)
+    return chosen
+
+
+def on(ranks: int, value: object, name: str) -> Any:
+    return pytest.param(value, id=name, marks=[pytest.mark.mpi(min_size=ranks), pytest.mark.most_ranks(ranks)])
+
+
+def check(cell: Cell, group: Group) -> None:
+    is_recorded = (cell.habit.name, cell.mesh.name) in REFUSED
+    run, refusal = CellRun(cell, group), None
+    try:
+        assert not (difference := run.difference()), f"{cell}: {difference}"
+    except Exception as error:
+        if not (is_recorded and isinstance(error, InputError | CommunicationError)):
+            error.add_note(f"in the cell {cell}")
+            raise
+        refusal = error
+    are_causes = group.comm.gather_objects(refusal and isinstance(refusal, InputError))
+    if are_causes == [None] * group.size:
+        assert not (is_recorded and cell.nodes == "two_nodes"), f"{cell} is no longer refused: --record it"
+    else:
+        assert None not in are_causes, f"{cell} is refused on some ranks only: {refusal}"
+        assert any(are_causes), f"{cell}: {refusal}"
+    run.close()
+
+
+@pytest.mark.parametrize("cell", [on(cell.mesh.ranks, cell, str(cell)) for cell in share()])
+def test_a_cell_of_each_habit(group: Group, cell: Cell) -> None:
+    check(cell, group)
+
+
+@pytest.mark.slow
+@pytest.mark.needs_mpi
+@pytest.mark.parametrize(
+    "habit", [on(ranks, habit, f"{name}-on_{ranks}") for name, habit in all_habits().items() for ranks in (2, 4)]
+)
+def test_all_cells(group: Group, habit: Habit) -> None:
+    for cell in cells(habit):
+        if cell.mesh.ranks == group.size:
+            check(cell, group)
