@@ -145,9 +145,10 @@ def distribute(
     for note in synchronizer.plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
     if stage.model is not model:
-        register_cut(model, stage.model)
-    register(stage.model, optimizer, synchronizer)
-    return stage.model, optimizer
+        synchronizer.stage = getattr(divisible, "stage", None)
+        register_cut(model)
+    register(model, optimizer, synchronizer)
+    return model, optimizer
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
@@ -182,7 +183,7 @@ def _materialize(model: Any) -> None:
         materialize(model.parameters())
 
 
-def consensus(model: Any) -> AbstractContextManager[object]:
+def consensus(model: Any, *, rank0_only: bool = False) -> AbstractContextManager[object]:
     """A context in which every rank has the common weights of a distributed model, bitwise identical.
 
         with hpctrain.consensus(model):
@@ -194,18 +195,19 @@ def consensus(model: Any) -> AbstractContextManager[object]:
     strategies ranks agree after each step, so this changes nothing. All ranks must enter and leave the context, between
     two steps.
 
-    In a pipeline, each rank has its own stage, and on rank 0 `model.state_dict()` is that of the whole model, for which
-    it needs the memory.
+    In a pipeline, each rank gets the weights of all stages, and needs memory for them; with `rank0_only`, only rank 0
+    does. A change of a weight lasts if the ranks of its own stage make it.
 
     Raises ModelError for a model that is not distributed.
     """
-    return _consensus(model, synchronizer_of(model, "consensus()"))
+    return _consensus(synchronizer_of(model, "consensus()"), rank0_only=rank0_only)
 
 
 @contextmanager
-def _consensus(model: Any, synchronizer: Synchronizer) -> Iterator[None]:
-    in_stages = synchronizer.plan.placement.num_stages > 1
-    with synchronizer.consensus(), model.whole_state(synchronizer.plan.world) if in_stages else nullcontext():
+def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None]:
+    plan, stage = synchronizer.plan, synchronizer.stage
+    is_wanted = not (rank0_only and plan.world.rank)
+    with synchronizer.consensus(), stage.whole(plan.axes["pipeline"], is_wanted=is_wanted) if stage else nullcontext():
         yield
 
 
@@ -230,8 +232,8 @@ def close(model: Any) -> None:
     unchanged.
     """
     with freeing_everything():  # also shared memory
-        placement = synchronizer_of(model, "close()").plan.placement
+        stage = synchronizer_of(model, "close()").stage
         synchronizer_of(model, "close()").close()
         unregister(model)
-        if placement.num_stages > 1:
-            model.close()
+        if stage:
+            stage.close()

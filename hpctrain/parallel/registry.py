@@ -63,9 +63,9 @@ def register(model: Any, optimizer: Any, synchronizer: Synchronizer) -> None:
         _watch_torch_optimizers()
 
 
-def register_cut(model: Any, stage: Any) -> None:
-    """Record that this rank only has `stage` of `model` from now on."""
-    _CUT.update((model, stage))
+def register_cut(model: Any) -> None:
+    """Record that this rank only has a stage of `model` from now on."""
+    _CUT.add(model)
 
 
 def synchronizer_of(model: Any, caller: str) -> Synchronizer:

@@ -28,6 +28,7 @@ from hpctrain.schedules.instructions import Reduce
 
 if TYPE_CHECKING:
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
+    from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
 
 class Synchronizer:
@@ -44,6 +45,7 @@ class Synchronizer:
         join_hooks: which ranks have a batch.
         chunks: used by `forward_backward`, from its first call on.
         layers: the layers of a user's model that are divided among ranks.
+        stage: of a user's module in a pipeline.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Synchronizer:
         self.join_hooks: JoinHooks = EvenSteps()
         self.chunks: TorchChunks | None = None
         self.layers: SplitLayers | None = None
+        self.stage: LoopStage | None = None
         self._passes = 0  # number of backward passes since the last step
         # Without a pipeline, gradients are sent during the last backward pass or in the step, depending on the
         # strategy.

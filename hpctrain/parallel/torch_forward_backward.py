@@ -19,7 +19,6 @@ from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
-from hpctrain.parallel.pipeline.torch_stage import TorchStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.same_samples import check_same_samples
@@ -28,7 +27,6 @@ from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
-from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception
@@ -67,7 +65,7 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
     plan, trains = synchronizer.plan, torch.is_grad_enabled()
     in_stages = plan.placement.num_stages > 1
     batch, kind = _agree_on_batch(synchronizer, model, inputs, targets)
-    chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer.layers)
+    chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
     has_first_sample = len(batch) > 0 and batch.ids[0] == 0 and plan.axes["domain"].rank == 0
@@ -140,7 +138,7 @@ def _agree_on_batch(synchronizer: Synchronizer, model: torch.nn.Module, inputs: 
     global_size, kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
     if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         synchronizer.layers.agree(inputs, targets)
-    if isinstance(model, TorchStage) and model.needs_inputs:
+    if synchronizer.stage and synchronizer.stage.needs_inputs:
         check_same_samples(plan.axes["pipeline"], checksum(inputs))
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
@@ -148,9 +146,10 @@ def _agree_on_batch(synchronizer: Synchronizer, model: torch.nn.Module, inputs: 
     return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind
 
 
-def _chunks_of(model: torch.nn.Module, layers: SplitLayers | None) -> TorchChunks:
-    """The passes of a distributed model, of which ranks divide `layers`."""
-    loss, stage = Loss(UserLoss()), model if isinstance(model, TorchStage) else None
+def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunks:
+    """The passes of a distributed model."""
+    loss, layers, stage = Loss(UserLoss()), synchronizer.layers, synchronizer.stage
+    model = stage.model if stage else model
     if isinstance(layers, SplitSamples):
         return TorchChunks(model, layers.chunks, loss, layers.part, stage)
     return TorchChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)

@@ -27,9 +27,10 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_trained
 from hpctrain.parallel.domain.torch_split_check import checked_split
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
+from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks, ModuleBlocks, lists_blocks
 from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
-from hpctrain.parallel.pipeline.torch_stage import TorchStage, keep_own
+from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
 from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
 from hpctrain.parallel.plan import schedule_of
 from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements
@@ -165,8 +166,7 @@ class UserModule:
     def free_others(self, stage: Stage) -> None:
         """Unless the user's code refers to them."""
         if stage.model is not self._module:
-            with standing_in(self._module):
-                self._blocks.free_others(stage.model.parameters())
+            self._blocks.free_others(stage.model)
             self._module = stage.model
             del self._blocks
             keep_freed_memory()  # each micro-batch allocates the same sizes
@@ -208,7 +208,13 @@ class UserModule:
 
 
 class LoopModule(UserModule):
-    """A module in the user's own loop, which has its optimizers already, and whose code will call it."""
+    """A module in the user's own loop, which has its optimizers already, and whose code will call it.
+
+    Attributes:
+        stage: in a pipeline, from `build` on.
+    """
+
+    stage: LoopStage | None = None
 
     def __init__(
         self,
@@ -231,21 +237,21 @@ class LoopModule(UserModule):
         module = self._module
         replace_dropout(module, self._seed)
         if lists_blocks(module):
-            return ModuleBlocks(module)
+            return LoopBlocks(module)
         if not len(self._inputs):
             raise ModelError(
                 f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
                 "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
                 "return [self.embedding, *self.layers, self.head]"
             )
-        with standing_in(module):
+        with standing_in(module), trial_passes():
             return ForwardBlocks(module, self._inputs)
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
         given = [*tensors_in(self._inputs)]
         if lists_blocks(self._module) and len(given) == 1:
-            with standing_in(self._module):
+            with standing_in(self._module), trial_passes():
                 self._blocks.check(given[0], same_bits=same_bits)
 
     def choose_cut(self, num_chunks: int) -> Sequence[range] | None:
@@ -257,31 +263,34 @@ class LoopModule(UserModule):
         return chunk_ranges(len(blocks.names), starts, num_chunks)
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
-        """Also reduces the optimizers. In a pipeline, the model of the stage is a `TorchStage`."""
+        """Also reduces the optimizers."""
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)
             stage = self._axes.ranks.each(lambda: self._checked_stage(chunks))
-            model = TorchStage(stage)
-            keep_own(self._optimizers, model)
-            stage = self._split(replace(stage, model=model), chunks, self._optimizers)
+            keep_own(self._optimizers, stage.model)
+            split = self._split(stage, chunks, self._optimizers)
             num_stages = self._axes.num_stages
-            model.prepare_backward(schedule_of(self._settings, num_stages, num_stages).splits_backward)
-        return stage
+            in_halves = schedule_of(self._settings, num_stages, num_stages).splits_backward
+            self.stage = LoopStage(self._module, stage, in_halves=in_halves)
+        return split
 
     def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
         """Raises ModelError before any rank changes its optimizers."""
         stage = self._cut(chunks)
         check_trained(stage, self.names, chunks)
         if isinstance(self._blocks, ForwardBlocks):
-            self._blocks.try_out(stage.chunks, chunks)
+            with trial_passes():
+                self._blocks.try_out(stage.chunks, chunks)
         elif next(tensors_in(self._inputs), None) is None:
             for chunk in stage.chunks.values():
-                refuse_mixing(chunk, type(self._module).__name__)
+                refuse_mixing(chunk)
         return stage
 
     def take_over(self) -> SplitLayers | None:
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
+        if self.stage:
+            self.stage.take_over()
         if self._samples:
             self._samples.take_over()
         return self._samples or self._layers

@@ -108,6 +108,12 @@ def standing_in(module: torch.nn.Module) -> Iterator[None]:
                 exchange(its, before)
 
 
+def leave_without_memory(tensor: torch.Tensor) -> None:
+    """A weight that has no memory yet will get none: make it an ordinary tensor that repeats one number."""
+    if tensor.__dict__.pop(RECORDER, None) is not None:
+        exchange(tensor, torch.zeros((), dtype=tensor.dtype).expand(tensor.shape))
+
+
 @returning_freed_memory()
 def materialize(tensors: Iterable[torch.Tensor]) -> None:
     """Allocate weights that have no memory yet, or only a stand-in, with the values that immediate initialisation

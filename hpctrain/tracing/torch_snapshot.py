@@ -79,7 +79,8 @@ class BufferSnapshot:
                     module._buffers[name] = None
                 elif not before.fits(module._buffers[name]):
                     module._buffers[name] = before.tensor
-                    before.tensor.copy_(before.values)
+                    # Autograd may have kept running statistics, and would count the same values as a change.
+                    (before.tensor if before.stamp else before.tensor.data).copy_(before.values)
 
 
 @contextmanager

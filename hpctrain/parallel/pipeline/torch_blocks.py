@@ -17,6 +17,9 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.pipeline.torch_listed_chunk import ListedChunk
+from hpctrain.parallel.pipeline.torch_module_chunk import uncompiled
+from hpctrain.parallel.pipeline.torch_other_stages import forget_derived, give_away
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
@@ -32,7 +35,7 @@ from hpctrain.tracing.torch_snapshot import unchanged
 
 def lists_blocks(module: torch.nn.Module) -> bool:
     """Whether a module says where it can be cut."""
-    return hasattr(module, "pipeline_blocks") or type(module).forward is torch.nn.Sequential.forward
+    return hasattr(module, "pipeline_blocks") or type(uncompiled(module)).forward is torch.nn.Sequential.forward
 
 
 class ModuleBlocks:
@@ -89,8 +92,9 @@ class ModuleBlocks:
         if listing is not None:
             paths = {its: path for path, its in module.named_modules()}
             blocks = [(paths.get(block, ""), block) for block in listing()]
-        elif type(module).forward is torch.nn.Sequential.forward:
-            blocks = [(name, module.get_submodule(name)) for name in module._modules]
+        elif lists_blocks(module):
+            prefix = "" if uncompiled(module) is module else "_orig_mod."
+            blocks = [(prefix + name, module.get_submodule(prefix + name)) for name in uncompiled(module)._modules]
         else:
             raise ModelError(
                 f"a {type(module).__name__} does not define where it can be cut into stages: make it a "
@@ -108,18 +112,24 @@ class ModuleBlocks:
                     f"block {number} of {kind}.pipeline_blocks() is a {type(block).__name__}, but must be a submodule "
                     f"of the {kind}: create it as an attribute in __init__"
                 )
-        listed = {parameter for _, block in blocks for parameter in block.parameters()}
-        for name, parameter in self._module.named_parameters():
-            if parameter not in listed:
-                raise ModelError(
-                    f'{kind}.pipeline_blocks() lists no block that contains "{name}", so it would not be trained'
-                )
+        self._check_listed(blocks)
         for name, module in self._module.named_modules():
             if isinstance(module, _BatchNorm) or (isinstance(module, _NormBase) and module.track_running_stats):
                 raise ModelError(
                     f'the layer "{name}" ({type(module).__name__}) normalises over the samples of a micro-batch, so a '
                     "pipeline would not give the result of one rank: use GroupNorm or LayerNorm instead"
                 )
+
+    def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
+        for name in self._unlisted(blocks):
+            raise ModelError(
+                f'{type(self._module).__name__}.pipeline_blocks() lists no block that contains "{name}", so it would '
+                "not be trained"
+            )
+
+    def _unlisted(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> Mapping[str, torch.nn.Parameter]:
+        listed = {parameter for _, block in blocks for parameter in block.parameters()}
+        return {name: parameter for name, parameter in self._module.named_parameters() if parameter not in listed}
 
     @returning_freed_memory()
     @torch.no_grad()
@@ -231,6 +241,8 @@ class ModuleBlocks:
         # All names in the whole module: of several names the first counts, which may be in no block, or in others.
         own_blocks = [block for part in parts.values() for _, block in part]
         here = {parameter for block in own_blocks for parameter in block.parameters()}
+        if any(blocks.stop == len(self._blocks) for blocks in chunks.values()):
+            here.update(self._unlisted(self._blocks).values())
         named = [(name, its) for name, its in self._module.named_parameters() if its in here]
         own = {module for block in own_blocks for module in block.modules()}
         in_order = self._module.named_modules(remove_duplicate=False)
@@ -248,8 +260,39 @@ class ModuleBlocks:
         saved = self._module.state_dict(keep_vars=True)
         return [(name, its) for name, its in self._module.named_buffers() if its not in listed and name in saved]
 
-    def free_others(self, parameters: Iterable[torch.nn.Parameter]) -> None:
+    def free_others(self, stage: torch.nn.Module) -> Sequence[torch.Tensor]:
         """Does nothing: a stage does not refer to the whole module, so the other blocks are freed with it."""
+        return ()
+
+
+class LoopBlocks(ModuleBlocks):
+    """The blocks of a module that remains in use as a whole: chunks call it, and so may the user's loop.
+
+    Parameters that are in no block, such as those of a loss, are on the last stage.
+    """
+
+    def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
+        """`ListedChunk` checks that `forward` does not need other parameters."""
+
+    def _chunk(self, numbers: range) -> torch.nn.Module:
+        return ListedChunk(self._module, numbers, next(iter(self._unlisted(self._blocks)), ""))
+
+    def _not_computed(self) -> Iterable[torch.nn.Module]:
+        """The modules that only their own stage computes."""
+        return (module for _, block in self._blocks for module in block.modules())
+
+    def free_others(self, stage: torch.nn.Module) -> Sequence[torch.Tensor]:
+        """Free the weights and buffers of other stages, and return them; see `torch_other_stages`."""
+        own = {*stage.parameters(), *stage.buffers()}
+        inner = {*self._not_computed()}
+        idle = {tensor for module in inner for tensor in (*module.parameters(False), *module.buffers(False))}
+        idle.update(parameter for parameter in self._module.parameters() if parameter.is_floating_point())
+        named = chain(self._module.named_parameters(), self._module.named_buffers())
+        freed = {name: tensor for name, tensor in named if tensor in idle and tensor not in own}
+        for name, tensor in freed.items():
+            give_away(tensor, name)
+        forget_derived(inner)
+        return [*freed.values()]
 
 
 def _with_names(parts: Iterable[tuple[str, torch.nn.Module | torch.Tensor]]) -> torch.nn.Module:

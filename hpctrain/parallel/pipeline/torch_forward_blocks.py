@@ -25,8 +25,9 @@ import torch
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList, LayerStandIn, filled
+from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks
+from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
+from hpctrain.parallel.pipeline.torch_other_stages import filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
     check_alone,
@@ -39,7 +40,7 @@ from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
 
 
-class ForwardBlocks(ModuleBlocks):
+class ForwardBlocks(LoopBlocks):
     """The blocks of an existing module that does not list them."""
 
     @returning_freed_memory()
@@ -108,19 +109,15 @@ class ForwardBlocks(ModuleBlocks):
                 for _ in range(2):
                     chunk(self._given[numbers[number].start])
 
-    def free_others(self, parameters: Iterable[torch.nn.Parameter]) -> None:
-        """Free the other layers. From now on only chunks may call the module."""
-        freed = _take_numbers(self._module, {*parameters})
-        self._layers.absent.extend(module.get_parameter(name) for module, name in freed)
-        self._module.register_forward_pre_hook(partial(_refuse_whole, self._layers.around[-1]))
+    def _not_computed(self) -> Iterable[torch.nn.Module]:
+        """Every chunk computes the modules beside the layers."""
+        return self._layers.around[-1].modules()
 
-
-def _refuse_whole(layers: torch.nn.Module, *_: Any) -> None:
-    if not any(isinstance(its, LayerStandIn) for its in layers.children()):
-        raise ModelError(
-            "distribute() has cut this model into stages, and this rank has one of them: use the returned "
-            "objects, model, optimizer = hpctrain.distribute(model, optimizer, ...)"
-        )
+    def free_others(self, stage: torch.nn.Module) -> Sequence[torch.Tensor]:
+        """From now on only chunks may call the module."""
+        freed = super().free_others(stage)
+        self._layers.absent.extend(tensor for tensor in freed if tensor.is_floating_point())
+        return freed
 
 
 class _Unlike(Exception):
@@ -363,9 +360,9 @@ def _without_numbers(parameter: torch.nn.Parameter) -> torch.nn.Parameter:
 def _take_numbers(
     module: torch.nn.Module,
     kept: set[torch.Tensor],
-    instead: Callable[[torch.nn.Parameter], torch.nn.Parameter] = _without_numbers,
-) -> list[tuple[torch.nn.Module, str]]:
-    """Replace all other parameters by ones without memory. Returns their modules and names."""
+    instead: Callable[[torch.nn.Parameter], torch.nn.Parameter],
+) -> None:
+    """Replace all other parameters by ones without memory."""
     others = [
         (its, name, parameter)
         for its in module.modules()
@@ -374,4 +371,3 @@ def _take_numbers(
     ]
     for its, name, parameter in others:
         its._parameters[name] = instead(parameter)
-    return [(its, name) for its, name, _ in others]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import nan
@@ -11,7 +11,10 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, filled
+from hpctrain.parallel.torch_part import plain
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 
 @dataclass(frozen=True)
@@ -26,20 +29,14 @@ class LayerList:
 
     around: Sequence[torch.nn.Module]
     results: Sequence[Sequence[Any]]
-    absent: list[torch.nn.Parameter] = field(default_factory=list)
+    absent: list[torch.Tensor] = field(default_factory=list)
 
 
-class ForwardChunk(torch.nn.Module):
-    """Some layers, computed by the `forward` of their module, which is not a submodule of this one.
-
-    Attributes:
-        inputs: of the module in the next pass; see `torch_pytree.call_with`.
-    """
-
-    inputs: Any = None
+class ForwardChunk(ModuleChunk):
+    """Some layers, computed by the `forward` of their module."""
 
     def __init__(self, layers: LayerList, numbers: range) -> None:
-        super().__init__()
+        super().__init__(layers.around[0], layers.around[1:])
         self._layers, self._numbers = layers, numbers
         self._may_be_nan = False  # of itself, as where training diverges
 
@@ -60,43 +57,53 @@ class ForwardChunk(torch.nn.Module):
                 )
         return result
 
+    def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """They are "not a number", which integers cannot be."""
+        for tensor in tensors_in([args, kwargs]):
+            if isinstance(tensor, OfOtherStage) and not tensor.is_floating_point():
+                tensor.refuse("forward()")
+        with plain():
+            return func(*each_tensor(args, _without_gradient), **each_tensor(kwargs, _without_gradient))
+
     @torch.no_grad()
     def _compute_with_zeros(self, x: Any) -> Any:
         """The result if everything that only other chunks have was 0."""
-        before = [its.data for its in self._layers.absent]
-        for its in self._layers.absent:
-            its.data = filled(its, its.dtype, 0.0)
         try:
+            self._fill_absent(x.dtype, 0.0, again=True)
             return self.compute(x, 0.0)
         finally:
-            for its, data in zip(self._layers.absent, before, strict=True):
-                its.data = data
+            self._fill_absent(x.dtype, nan, again=True)
+
+    def _fill_absent(self, dtype: torch.dtype, number: float, *, again: bool = False) -> None:
+        with plain():
+            for tensor in self._layers.absent:
+                if again or tensor.dtype != dtype:  # with mixed precision
+                    tensor.data = filled(tensor, dtype, number)
 
     def compute(self, x: Any, lacking: float = nan) -> Any:
         """As `forward`, without a check. `lacking`: the number for activations that only other chunks have."""
         begin, end = self._numbers.start, self._numbers.stop
-        *_, holder = around = self._layers.around
+        holder = self._layers.around[-1]
         before = dict(holder._modules)
         layers: list[Any] = [*before.values()]
         instead = [*layers]
+        own = self.compiled(layers[begin:end])
+        for number, call in enumerate(own, begin):
+            if call is not layers[number]:
+                instead[number] = LayerStandIn(layers[number], partial(_call, call))
         if begin:
             nothing = torch.full_like(x, lacking)
-            for parameter in self._layers.absent:
-                if parameter.dtype != x.dtype:  # with mixed precision
-                    parameter.data = filled(parameter, x.dtype, lacking)
+            if x.is_floating_point():
+                self._fill_absent(x.dtype, lacking)
             for number, result in enumerate(self._layers.results[layers[begin].training][:begin]):
                 instead[number] = LayerStandIn(layers[number], partial(_pass_over, result, nothing))
-            instead[begin] = LayerStandIn(layers[begin], partial(_begin, layers[begin], x))
+            instead[begin] = LayerStandIn(layers[begin], partial(_begin, own[0], x))
         if end < len(layers):
             instead[end] = LayerStandIn(layers[end], _end)
-        for module in around:
-            module.training = layers[begin].training
         holder._modules.update(zip(before, instead, strict=True))
         try:
             # the module may change its inputs in place, and other chunks need them too
-            return call_with(around[0], each_tensor(self.inputs if begin else x, torch.clone))
-        except _Ended as ended:
-            return ended.activations
+            return self.call_module(each_tensor(self.inputs if begin else x, torch.clone))
         finally:
             holder._modules.update(before)
 
@@ -116,21 +123,21 @@ class LayerStandIn(torch.nn.Module):
         return self._instead[1](args, kwargs)
 
 
-class _Ended(BaseException):
-    """The layers of a chunk are computed. Not derived from Exception, because the module might catch it."""
-
-    def __init__(self, activations: Any) -> None:
-        super().__init__()
-        self.activations = activations
-
-
 def _pass_over(result: Any, nothing: torch.Tensor, *_: Any) -> Any:
     """The return value of a layer without computing it: activations of the right shape, and all other values."""
     is_first = iter([True])
     return each_tensor(result, lambda its: (nothing if next(is_first, False) else its).detach())
 
 
-def _begin(layer: torch.nn.Module, activations: torch.Tensor, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _without_gradient(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach() if isinstance(tensor, OfOtherStage) else tensor
+
+
+def _call(layer: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return layer(*args, **kwargs)
+
+
+def _begin(layer: Callable[..., Any], activations: torch.Tensor, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a layer with these activations instead of the first tensor argument."""
     given = [*args, *kwargs.values()]
     first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
@@ -139,12 +146,7 @@ def _begin(layer: torch.nn.Module, activations: torch.Tensor, args: tuple[Any, .
 
 
 def _end(args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
-    raise _Ended(next(tensors_in([args, kwargs]), None))
-
-
-def filled(tensor: torch.Tensor, dtype: torch.dtype, number: float) -> torch.Tensor:
-    """A tensor of the same shape with a single number in memory."""
-    return torch.full((), number, dtype=dtype, device=tensor.device).expand(tensor.shape)
+    raise ChunkEnded(next(tensors_in([args, kwargs]), None))
 
 
 def _has_nan(value: Any) -> bool:

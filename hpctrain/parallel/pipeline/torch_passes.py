@@ -20,7 +20,7 @@ from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.pipeline.torch_stage import TorchStage
+    from hpctrain.parallel.pipeline.torch_stage import LoopStage
     from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, WeightHalf
 
 
@@ -95,11 +95,11 @@ class TorchChunks:
         chunks: Mapping[int, Callable[[Any], Any]],
         loss: Loss,
         domain: DomainPart = WHOLE,
-        stage: TorchStage | None = None,
+        stage: LoopStage | None = None,
     ) -> None:
         """`chunks`: the parts of `model` by their numbers in the whole one; `{0: model}` if it is not cut.
 
-        `domain`: the part of each batch that they take and return. `stage`: the model, if it is one.
+        `domain`: the part of each batch that they take and return. `stage`: in a user's loop with a pipeline.
         """
         self.model = model
         self.loss_fn = loss.function

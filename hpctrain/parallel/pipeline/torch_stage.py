@@ -1,108 +1,153 @@
-"""`TorchStage`: the part of a torch module, and of its optimizers, that remains on this rank of a pipeline."""
+"""`LoopStage`: a user's torch module of which this rank has one stage, in the user's own loop."""
 
 from __future__ import annotations
 
+import sys
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain
+from traceback import walk_stack
 from typing import Any, NoReturn
 
 import torch
 
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, refuse_call, uncompiled
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, take_back
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
+from hpctrain.parallel.torch_part import plain
 
 
-class TorchStage(torch.nn.Module):
-    """The blocks of a model on this rank, under their names in the whole model.
+class LoopStage:
+    """Keeps the user's module usable while other stages have some of its weights; see `torch_other_stages`.
 
     Attributes:
+        module: the user's, with all its layers.
+        model: the blocks of this rank, under their names in `module`. Strategies train this one.
         chunks: functions that compute each chunk, by its number in the whole model.
         weight_gradients: computes those of its layers.
         needs_inputs: whether each chunk needs the inputs of the whole model in each pass; see `begin`.
     """
 
-    chunks: Mapping[int, torch.nn.Module]
-    weight_gradients: WeightGradients
-
-    def __init__(self, stage: Stage) -> None:
-        super().__init__()
-        # with all their names, of which named_children() returns only one
-        for kind in ("_parameters", "_buffers", "_modules"):
-            getattr(self, kind).update(getattr(stage.model, kind))
-        # not registered, because their modules are already submodules of this one
-        object.__setattr__(self, "chunks", stage.chunks)
+    def __init__(self, module: torch.nn.Module, stage: Stage, *, in_halves: bool) -> None:
+        """`in_halves`: whether the schedule splits backward passes."""
+        self.module, self.model = module, stage.model
+        self.chunks: Mapping[int, ModuleChunk] = stage.chunks
         self.needs_inputs = any(isinstance(chunk, ForwardChunk) for chunk in stage.chunks.values())
-        self._is_closed = False
-        self._elsewhere: dict[str, torch.Tensor] = {}  # the state of other stages, in `whole_state`
+        self.weight_gradients = WeightGradients(stage.model, in_halves)
+        self._hooks: list[Any] = []
+        self._is_whole = False
 
-    def prepare_backward(self, in_halves: bool) -> None:
-        """Compute gradients of weights from now on.
-
-        Raises ModelError for a compiled module, if passes are split in halves.
-        """
-        self.weight_gradients = WeightGradients(self, in_halves)
+    def take_over(self) -> None:
+        """From now on the module refuses what needs the weights of other stages."""
+        module = uncompiled(self.module)
+        self._hooks = [
+            module.register_forward_pre_hook(refuse_call, prepend=True),
+            module._register_state_dict_hook(_only_own),
+            module.register_load_state_dict_post_hook(_others_not_missing),
+        ]
 
     def begin(self, chunk: int, inputs: Any) -> None:
         """Set the inputs of the whole module for the next pass of a chunk."""
-        its = self.chunks[chunk]
-        if isinstance(its, ForwardChunk):
-            its.inputs = inputs
+        self.chunks[chunk].inputs = inputs
 
     @contextmanager
-    def whole_state(self, group: Group) -> Iterator[None]:
-        """Context in which `state_dict()` on the first rank is that of the whole model. All ranks of the group."""
-        own = self.state_dict()
-        first: dict[object, str] = {}  # layers may share tensors
-        kinds = {}
-        for name, its in own.items():
-            kind = its.shape, its.dtype
-            kinds[name] = first.setdefault((its.data_ptr(), its.stride(), *kind), name), *kind
-        every = group.comm.gather_objects(kinds)
-        found, known = dict[str, torch.Tensor](), {*every[0]}
-        for rank, held in enumerate(every):
-            for name, (same, shape, dtype) in held.items():
-                if name in known:
-                    continue
-                if same not in known and group.rank == rank:
-                    group.send(own[name], 0)
-                if group.rank == 0:
-                    shared = found.get(same, own.get(same))
-                    its = next(self.parameters()).new_empty(shape, dtype=dtype)
-                    found[name] = group.recv(its, rank) if shared is None else shared
-                known.add(name)
-        self._elsewhere = found
+    def whole(self, stages: Group, *, is_wanted: bool = True) -> Iterator[None]:
+        """Context in which the module is an ordinary one, with the weights of all stages, if it `is_wanted` here.
+
+        All ranks of the pipeline axis, while their own weights are whole.
+        """
+        if self._is_whole:
+            yield
+            return
+        absent = self._gather(stages, is_wanted=is_wanted)
+        for hook in self._hooks if is_wanted else ():
+            hook.remove()
+        self._is_whole = True
         try:
             yield
         finally:
-            self._elsewhere = {}
+            self._is_whole = False
+            with returning_freed_memory():
+                for name, tensor in absent:
+                    give_away(tensor, name)
+                forget_derived(self.module.modules())
+            if is_wanted:
+                self.take_over()
 
-    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """The weights and buffers of this rank, under their names in the whole model."""
-        found = super().state_dict(*args, **kwargs)
-        found.update(self._elsewhere)
-        return found
+    def _gather(self, stages: Group, *, is_wanted: bool) -> Sequence[tuple[str, torch.Tensor]]:
+        """Give tensors of other stages their values; returns them with their names."""
+        tensors = {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+        absent = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, OfOtherStage)}
+        own = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items() if name not in absent}
+        of_stages = stages.comm.gather_objects((own, [*absent] if is_wanted else []))
+        for name in dict.fromkeys(chain.from_iterable(wanted for _, wanted in of_stages)):
+            source = next(stage for stage, (held, _) in enumerate(of_stages) if name in held)
+            if source == stages.rank:
+                with plain():
+                    values = tensors[name].detach().contiguous()
+            else:
+                shape, dtype = of_stages[source][0][name]
+                values = torch.empty(shape, dtype=dtype, device=tensors[name].device)
+            stages.broadcast(values.view(-1).view(torch.uint8), source)
+            if is_wanted and name in absent:
+                take_back(absent[name], values)
+        return [*absent.items()] if is_wanted else []
 
     def close(self) -> None:
-        """Make the layers ordinary ones again. They remain a part of the model."""
-        self._is_closed = True
+        """Make the layers of this stage ordinary ones again. The others stay without weights."""
         self.weight_gradients.close()
 
-    def forward(self, *_: Any) -> NoReturn:
-        """Raises ModelError, because no rank has the whole model."""
-        raise ModelError(
-            "the model was cut into stages, and after close() each rank still only has its own: to get the "
-            "whole model, create it again, and load the state_dict() of every stage with load_state_dict(..., "
-            "strict=False)"
-            if self._is_closed
-            else "the stages of the model are on several ranks: call hpctrain.forward_backward(model, loss_fn, "
-            "inputs, targets) instead of forward, loss and backward"
-        )
+
+class _StageState(OrderedDict[str, Any]):
+    """The `state_dict()` of a stage, which says where the other entries are. It is saved as an ordinary one."""
+
+    of_others: Mapping[str, OfOtherStage]
+
+    def __missing__(self, key: str) -> NoReturn:
+        if key in getattr(self, "of_others", ()):
+            raise _OfOtherStageError(self.of_others[key].refusal("state_dict()[...]"))
+        raise KeyError(key)
+
+    def __reduce__(self) -> Any:
+        attributes = {name: value for name, value in vars(self).items() if name != "of_others"}
+        return OrderedDict, (), attributes, None, iter(self.items())
 
 
-def keep_own(optimizers: Sequence[torch.optim.Optimizer], stage: TorchStage) -> None:
+class _OfOtherStageError(ModelError, KeyError):
+    __str__ = ModelError.__str__
+
+
+def _only_own(module: torch.nn.Module, state: dict[str, Any], prefix: str, _: Any) -> _StageState | None:
+    """Leave out the entries of other stages. Raises ModelError in a method of the module, which expects all."""
+    others = {key: value for key, value in state.items() if isinstance(value, OfOtherStage) and key.startswith(prefix)}
+    if not others:
+        return None
+    for frame, _line in walk_stack(sys._getframe()):
+        name = frame.f_code.co_name
+        is_method = name != "state_dict" and not hasattr(torch.nn.Module, name) and hasattr(module, name)
+        if is_method and frame.f_locals.get("self") is module:
+            next(iter(others.values())).refuse(f"{name}()")
+    for key in others:
+        del state[key]
+    own = _StageState(state)
+    vars(own).update(getattr(state, "__dict__", {}), of_others=others)
+    return own
+
+
+def _others_not_missing(module: torch.nn.Module, keys: Any) -> None:
+    """A stage may load what it has saved."""
+    named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
+    others = {name for name, tensor in named if isinstance(tensor, OfOtherStage)}
+    keys.missing_keys[:] = [key for key in keys.missing_keys if key.removeprefix("_orig_mod.") not in others]
+
+
+def keep_own(optimizers: Sequence[torch.optim.Optimizer], stage: torch.nn.Module) -> None:
     """Reduce optimizers of a whole model to the parameters on this rank."""
     own = set(stage.parameters())
     for optimizer in optimizers:

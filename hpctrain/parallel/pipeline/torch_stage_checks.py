@@ -13,11 +13,14 @@ from itertools import chain
 from typing import Any, NoReturn
 
 import torch
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
 
 
@@ -67,29 +70,60 @@ def refuse_changing(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]
     chunk.register_forward_hook(compare)
 
 
-def refuse_mixing(chunk: torch.nn.Module, kind: str) -> None:
+def refuse_mixing(chunk: ModuleChunk) -> None:
     """Have the first pass of training raise ModelError if the output of `chunk` for a sample depends on other samples.
 
-    `kind`: the class of the whole module, for the message.
+    Hooks that only look at activations do not see the passes of this check.
     """
+    module, forward = chunk.module, chunk.forward
+    changing: set[int] = set()  # hooks that return something
 
-    def compare(_: Any, inputs: tuple[Any, ...]) -> None:
-        some = inputs[0][:2]
-        if not torch.is_grad_enabled() or len(some) < 2 or torch.equal(some[0], some[1]):
-            return
-        handle.remove()
-        with unchanged(chunk), forked_random(some), torch.no_grad():
+    def noting(hook: Callable[..., Any], _: bool, *given: Any) -> Any:
+        if (result := hook(*given)) is not None:
+            changing.add(id(hook))
+        return result
+
+    def if_changing(hook: Callable[..., Any], _: bool, *given: Any) -> Any:
+        return hook(*given) if id(hook) in changing else None
+
+    def first_pass(x: Any) -> Any:
+        some = each_tensor(x, lambda tensor: tensor[:2].detach().clone())
+        first = next(tensors_in(some))
+        if not torch.is_grad_enabled() or len(first) < 2 or torch.equal(first[0], first[1]):
+            return forward(x)
+        del chunk.forward
+        with trial_passes(), hooks_called_by(noting, module.modules()):
+            result = forward(x)
+        with hooks_called_by(if_changing, module.modules()), trial_passes(), forked_random(some), torch.no_grad():
+            compare(some, chunk.inputs)
+        return result
+
+    def compare(some: Any, inputs: Any) -> None:
+        with unchanged(module), unchanged(chunk):
             for training in (False, True):
-                chunk.train(training)
+                set_mode(module, training=training)
                 before, outputs = random_state(some), list[Any]()
                 with tolerating_errors():  # the module may not support a batch of one
                     for number in (2, 1):
-                        key_dropout(chunk, 0, torch.arange(number))
-                        outputs.append(chunk.forward(some[:number].clone()))
+                        key_dropout(module, 0, torch.arange(number))
+                        chunk.inputs, x = each_tensor([inputs, some], partial(_first_samples, number))
+                        outputs.append(forward(x))
                     if torch.equal(before, random_state(some)):  # otherwise the pass itself names the layer
-                        check_alone(kind, *outputs)
+                        check_alone(type(module).__name__, *outputs)
 
-    handle = chunk.register_forward_pre_hook(compare)
+    chunk.forward = first_pass  # type: ignore[method-assign]
+
+
+def _first_samples(number: int, tensor: torch.Tensor) -> torch.Tensor:
+    return tensor[:number].clone()
+
+
+def set_mode(module: torch.nn.Module, *, training: bool) -> None:
+    """For a trial pass. Layers with running statistics use them, because a pipeline computes them in no other way."""
+    module.train(training)
+    for layer in module.modules():
+        if isinstance(layer, _NormBase) and layer.track_running_stats:
+            layer.training = False
 
 
 def check_alone(kind: str, together: Any, alone: Any) -> None:

@@ -30,6 +30,16 @@ def make() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.AdamW(model.parameters(), lr=0.01)
 
 
+def own_parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """Those of this stage."""
+    saved = model.state_dict(keep_vars=True)
+    return {name: parameter for name, parameter in model.named_parameters() if name in saved}
+
+
+def own_linear(model: torch.nn.Module) -> torch.nn.Module:
+    return model.get_submodule(next(iter(own_parameters(model))).partition(".")[0])
+
+
 def train(group: Group, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[float]:
     random = np.random.default_rng(5)
     losses = []
@@ -212,9 +222,9 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
     assert found.gradient_norm == pytest.approx(wanted.gradient_norm, rel=1e-12)
     assert sum(its.grad is not None for its in model.parameters()) <= 1  # the placeholder, until zero_grad()
     if shard == "parameters":
-        assert not any(its.untyped_storage().nbytes() for its in model.parameters())
+        assert all(its.untyped_storage().nbytes() <= its.itemsize for its in model.parameters())
         with pytest.raises(hpctrain.ModelError, match=r"are not here: with .* each rank keeps a part"):
-            next(model.parameters()).sum()
+            optimizer.param_groups[0]["params"][0].sum()
     weights = dict(serial[0].named_parameters())
     with hpctrain.consensus(model):
         for name, parameter in model.named_parameters():
@@ -232,18 +242,18 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
 @pytest.mark.parametrize("stages", [pytest.param(True, marks=pytest.mark.mpi(min_size=2)), False])
 def test_a_mean_is_refused_by_all_ranks_before_a_step(group: Group, stages: bool) -> None:
     model, optimizer = on(group, stages=stages)
-    before = [its.detach().clone() for its in model.parameters()]
+    before = [its.clone() for its in model.state_dict().values()]
     said = r"loss_fn returned (1\.\d+) for some samples, and \1 when each was used twice.*reduction=\"sum\""
     for mean in (cross_entropy, torch.nn.CrossEntropyLoss(), lambda outputs, targets: cross_entropy(outputs, targets)):
         with pytest.raises(hpctrain.ModelError, match=said):
             train_once(model, optimizer, mean)
         with pytest.raises(hpctrain.ModelError, match=said), torch.no_grad():
             train_once(model, optimizer, mean)
-    assert all(map(torch.equal, model.parameters(), before))
+    assert all(map(torch.equal, model.state_dict().values(), before))
     other = on(group, stages=stages)  # has seen no mean
     for _ in range(2):
         assert train_once(model, optimizer, summed) == train_once(*other, summed)
-    assert all(map(torch.equal, model.parameters(), other[0].parameters()))
+    assert all(map(torch.equal, model.state_dict().values(), other[0].state_dict().values()))
 
 
 @pytest.mark.mpi(min_size=2)
@@ -402,7 +412,7 @@ def test_weights_that_stages_share_train_as_in_one_process(
         np.testing.assert_allclose(train(group, model, optimizer), expected, rtol=1e-11)
         hpctrain.close(model)
         weights = dict(serial[0].named_parameters())
-        for name, parameter in model.named_parameters():
+        for name, parameter in own_parameters(model).items():
             np.testing.assert_allclose(parameter.detach(), weights[name].detach(), rtol=1e-10, atol=1e-12)
             state, expected_state = optimizer.state[parameter], serial[1].state[weights[name]]
             for kind, array in expected_state.items():
@@ -465,7 +475,7 @@ def test_after_an_exception_in_a_step_stages_are_created_again(group: Group, nod
         if next(micro_batches) == 2 * (ranks.size - 1 - ranks.rank):
             raise FloatingPointError
 
-    layer = next(its for its in model.modules() if isinstance(its, torch.nn.Linear))
+    layer = own_linear(model)
     with torch.no_grad():
         hpctrain.forward_backward(model, summed, inputs, targets)  # stages now know what they will receive
     handle = layer.register_forward_pre_hook(refuse)
@@ -515,7 +525,7 @@ def test_all_stages_are_told_of_an_exception_on_one(group: Group, nodes: str, wh
     optimizer.zero_grad()
     faulty = 0 if "backward" in where else ranks.size - 1
     if ranks.rank == faulty and "backward" in where:
-        next(its for its in model.modules() if isinstance(its, torch.nn.Linear)).register_full_backward_hook(refuse)
+        own_linear(model).register_full_backward_hook(refuse)
     message = rf"rank {faulty}, stage {min(faulty, stages - 1)}: FloatingPointError: not a number$"
     own = pytest.raises(FloatingPointError)
     told = pytest.raises(CommunicationError, match=message)

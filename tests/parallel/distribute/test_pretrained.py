@@ -143,7 +143,7 @@ def test_they_train_in_stages_and_in_parts(group: Group, schedule: str) -> None:
         )
         np.testing.assert_allclose(train(made, optimizer), expected, rtol=1e-12)
         if stages > 1:
-            with pytest.raises(ModelError, match="use the returned objects"):
+            with pytest.raises(ModelError, match="the stages of the model are on several ranks"):
                 model(**samples(0)[0])
         with hpctrain.consensus(made):
             if group.rank == 0:

@@ -21,7 +21,8 @@ def stage_of(module, cut, number, example_inputs=()):
     """One of two stages, as `distribute` makes it."""
     model = LoopModule(module, example_inputs, {}, (), Parallel(pipeline=2, cut=cut), seed=0)
     split_model(model, ModelAxes(num_stages=2)).check_blocks(same_bits=False)
-    return model.build({number: model.choose_cut(2)[number]}).model
+    model.build({number: model.choose_cut(2)[number]})
+    return model.stage
 
 
 class Centred(torch.nn.Module):
@@ -202,7 +203,7 @@ def test_an_encoder_of_torch_with_padded_texts_is_cut(is_training: bool) -> None
     x: torch.Tensor = texts  # type: ignore[assignment]
     with torch.set_grad_enabled(is_training):
         for number in (0, 1):
-            stage = stage_of(deepcopy(whole), "auto", number, texts).train(is_training)
+            stage = stage_of(deepcopy(whole), "auto", number, texts)
             stage.begin(number, texts)
             x = stage.chunks[number](x)
     torch.testing.assert_close(x.detach()[~texts[1]], expected)
@@ -231,7 +232,7 @@ def test_stages_have_what_they_need_in_training_only() -> None:
     expected = deepcopy(model)(x)
     first, last = (stage_of(model, "auto", its, (x[:2],)) for its in (0, 1))
     assert not model.was_trained  # by the passes before training
-    assert model.only_in_training in {*first.modules()} - {*last.modules()}
+    assert model.only_in_training in {*first.model.modules()} - {*last.model.modules()}
     last.begin(1, x)
     torch.testing.assert_close(last.chunks[1](first.chunks[0](x)), expected)
 
@@ -328,4 +329,4 @@ def test_models_of_bfloat16_can_be_cut_into_stages() -> None:
     """NumPy has no such numbers."""
     model = torch.nn.Sequential(*(torch.nn.Linear(4, 4, dtype=torch.bfloat16) for _ in range(2)))
     inputs = (torch.ones(2, 4, dtype=torch.bfloat16),)
-    assert len([*stage_of(model, "auto", 0, inputs).parameters()]) == 2
+    assert len([*stage_of(model, "auto", 0, inputs).model.parameters()]) == 2

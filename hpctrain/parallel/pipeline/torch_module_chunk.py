@@ -1,0 +1,144 @@
+"""`ModuleChunk`: a part of a user's module that is computed by a call of the whole module."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.parallel.pipeline.torch_other_stages import computing_with
+from hpctrain.tracing.torch_pytree import call_with
+
+_IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)
+_IS_CHECKING = ContextVar("whether passes are trials", default=False)
+
+
+class ChunkEnded(BaseException):
+    """The layers of a chunk are computed. Not derived from Exception, because the module might catch it."""
+
+    def __init__(self, activations: Any) -> None:
+        super().__init__()
+        self.activations = activations
+
+
+class ModuleChunk(torch.nn.Module):
+    """Base class of such chunks. The module is not a submodule.
+
+    If the module is compiled as a whole, it runs uncompiled, and the blocks of the chunk are compiled in the same way.
+
+    Attributes:
+        module: the user's, without a wrapper of `torch.compile`.
+        called: the same, or that wrapper.
+        inputs: of the module in the next pass; see `torch_pytree.call_with`.
+    """
+
+    module: torch.nn.Module
+    called: torch.nn.Module
+    inputs: Any = None
+
+    def __init__(self, module: torch.nn.Module, containers: Sequence[torch.nn.Module]) -> None:
+        """`containers`: the submodules that have blocks in them."""
+        super().__init__()
+        vars(self).update(module=uncompiled(module), called=module)
+        self._containers = containers
+        self._compiled: dict[tuple[Any, torch.nn.Module], Callable[..., Any]] = {}
+
+    def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """The result of an operation of the module on weights of other stages."""
+        raise NotImplementedError
+
+    def call_module(self, inputs: Any) -> Any:
+        """The outputs of the module, or the activations with which `ChunkEnded` has ended its pass."""
+        try:
+            with self.in_pass():
+                return call_with(self.called, inputs)
+        except ChunkEnded as ended:
+            return ended.activations
+
+    @contextmanager
+    def in_pass(self) -> Iterator[None]:
+        """Context in which the module may be called."""
+        token = _IS_CALLED_BY_CHUNK.set(True)
+        try:
+            with computing_with(self.with_other_stages), without_compiling() if self._compiler() else nullcontext():
+                yield
+        finally:
+            _IS_CALLED_BY_CHUNK.reset(token)
+
+    def has_hooks(self) -> bool:
+        """Whether the user has registered any on the module itself."""
+        return any(
+            hook is not refuse_call
+            for module in {self.module, self.called}
+            for hooks in ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+            for hook in getattr(module, hooks).values()
+        )
+
+    def compiled(self, blocks: Sequence[torch.nn.Module]) -> Sequence[Callable[..., Any]]:
+        """Functions that call these blocks, as the user has compiled them."""
+        compiler = self._compiler()
+        if compiler is None:
+            return blocks
+        for block in blocks:
+            if (compiler, block) not in self._compiled:
+                self._compiled[compiler, block] = compiler(block._call_impl)
+        stance = "force_eager" if _IS_CHECKING.get() else "default"
+        return [partial(_with_stance, stance, self._compiled[compiler, block]) for block in blocks]
+
+    def _compiler(self) -> Any:
+        """`torch.compile` with the user's options, if it was applied to a module around the blocks."""
+        for module in (self.called, self.module, *self._containers):
+            for name in ("_compiled_call_impl", "forward"):
+                function = module.__dict__.get(name)
+                if function is not None and hasattr(function, "_torchdynamo_orig_callable"):
+                    return _compiler_of(function)
+        return None
+
+
+def _compiler_of(function: Any) -> Any:
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    return cells["self"].cell_contents if "self" in cells else torch.compile
+
+
+def _with_stance(stance: str, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    with torch.compiler.set_stance(stance):
+        return function(*args, **kwargs)
+
+
+def without_compiling() -> AbstractContextManager[object]:
+    """Context in which compiled modules run as ordinary ones. It does not import the compiler, which takes a second."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+@contextmanager
+def trial_passes() -> Iterator[None]:
+    """Context for checks, in which nothing is compiled."""
+    token = _IS_CHECKING.set(True)
+    try:
+        with without_compiling():
+            yield
+    finally:
+        _IS_CHECKING.reset(token)
+
+
+def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
+    """The module inside a wrapper of `torch.compile`; any other module itself."""
+    inner = module._modules.get("_orig_mod")
+    return module if inner is None else inner
+
+
+def refuse_call(*_: Any) -> None:
+    """A pre-hook for a module in stages."""
+    if not _IS_CALLED_BY_CHUNK.get():
+        raise ModelError(
+            "the stages of the model are on several ranks: call hpctrain.forward_backward(model, loss_fn, inputs, "
+            "targets) instead of forward, loss and backward. Inside `with hpctrain.consensus(model):` each rank has "
+            "the whole model, and can call it. After close() each rank still only has its own stage: create the model "
+            "again, and load the state_dict() of every stage with load_state_dict(..., strict=False)"
+        )
