@@ -10,7 +10,7 @@ import torch
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.domain_axis import DomainAxis
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.domain.torch_layers import DomainConv2d
 
@@ -41,15 +41,15 @@ def share_channels(layer: Any, axis: TensorAxis, inputs: Part, outputs: Part, *,
     this.
     """
     before, after = axis.around_linear(inputs, outputs, gathers)
-    dim = 1 - layer.weight.dim()  # of channels
-
-    def forward(input: torch.Tensor) -> torch.Tensor:
-        output = layer._conv_forward(apply_operator(before, input), layer.weight, None)
-        if gathers:  # the last dim
-            output = apply_operator(after, output.movedim(dim, -1)).movedim(-1, dim).contiguous()
-        else:
-            output = apply_operator(after, output)
-        return output if layer.bias is None else output + layer.bias.to(output.dtype).view(-1, *[1] * (-dim - 1))
-
-    layer.forward = forward
+    layer.forward = partial(_convolve, layer, before, after, gathers)  # a copy of a closure would use this layer
     return partial(delattr, layer, "forward")
+
+
+def _convolve(layer: Any, before: Operator, after: Operator, gathers: bool, input: torch.Tensor) -> torch.Tensor:
+    dim = 1 - layer.weight.dim()  # of channels
+    output = layer._conv_forward(apply_operator(before, input), layer.weight, None)
+    if gathers:  # the last dim
+        output = apply_operator(after, output.movedim(dim, -1)).movedim(-1, dim).contiguous()
+    else:
+        output = apply_operator(after, output)
+    return output if layer.bias is None else output + layer.bias.to(output.dtype).view(-1, *[1] * (-dim - 1))
