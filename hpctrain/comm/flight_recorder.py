@@ -85,6 +85,7 @@ class FlightRecorder:
         rank, size: of this process among all ranks of the job.
         path: the file that it writes to, if any.
         delayed_until: the time, see `now`, until which this rank may have to wait for its data.
+        failure: an exception that this rank had in a pass, until it has met the other ranks of that pass again.
     """
 
     def __init__(self, rank: int, size: int) -> None:
@@ -92,6 +93,7 @@ class FlightRecorder:
         self.size = size
         self.path: Path | None = None
         self.delayed_until = 0.0
+        self.failure = ""
         self._groups: Counter[tuple[int, ...]] = Counter()
         self._count = 0
         self._calls = [Call(place) for place in range(NUM_RECORDS)]

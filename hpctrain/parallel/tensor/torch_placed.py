@@ -6,7 +6,7 @@ loop, its optimizers and the code of the module still work, and the change can b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
-from hpctrain.arrays.parts import among_zeros, take_part
+from hpctrain.arrays.parts import take_part
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
@@ -34,6 +34,8 @@ from hpctrain.parallel.tensor.placements import (
     parts_of_linear,
 )
 from hpctrain.parallel.tensor.torch_computed_weights import Convert, as_ordinary, convert_layer, is_computed
+from hpctrain.parallel.tensor.torch_cut import gather_parts
+from hpctrain.parallel.tensor.torch_layouts import Layouts
 from hpctrain.parallel.tensor.torch_placed_names import outermost, placed_layers
 from hpctrain.parallel.tensor.torch_split_attention import attention_parts, is_attention, split_heads
 from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding, SplitLogits
@@ -42,6 +44,8 @@ from hpctrain.parallel.tensor.torch_split_dropout import Cuts, DropoutCalls, spl
 from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, split_linear
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
+from hpctrain.parallel.tensor.torch_whole_module import WholeModule
+from hpctrain.parallel.torch_part import plain
 from hpctrain.parallel.torch_same_samples import agree_on
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
@@ -55,11 +59,15 @@ class PlacementFindings:
         dropouts: names of dropout layers that get divided activations.
         partial: parameters that all ranks have completely, but for which each computes only a part of the gradient.
         partial_inputs: numbers of the input tensors whose gradients would differ from those of one process.
+        layouts: what a rank has of the inputs and outputs of each layer.
+        readers: names of the layers whose own code reads divided weights.
     """
 
     dropouts: Mapping[str, Cuts] = field(default_factory=dict)
     partial: Sequence[str] = ()
     partial_inputs: Sequence[int] = ()
+    layouts: Layouts = field(default_factory=dict)
+    readers: Collection[str] = ()
 
 
 class PlacedLayers:
@@ -94,6 +102,7 @@ class PlacedLayers:
         self._matrices: dict[str, Matrix] = {}  # matrices of the linear layers with a placement
         self._undo: list[Callable[[], object]] = []
         self._found = PlacementFindings()
+        self._chunks: Sequence[torch.nn.Module] | None = None  # of the stage; None before `take_over`
         self._dropouts: dict[str, Cuts] = {}
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
         for name, placement in self.placements.items():
@@ -260,17 +269,35 @@ class PlacedLayers:
         self._tensors = {name: tensor for name, tensor in self._tensors.items() if name in named}
         self.parts = {name: self.parts[name] for name in self._tensors}
 
+    def take_over(self, chunks: Sequence[torch.nn.Module] = ()) -> None:
+        """From now on weights and activations look whole to the user's loop. `chunks`: of a stage. After `place`."""
+        self._chunks = chunks
+        if self.axis.size == 1:
+            return
+        counted = [name for name, placement in self.placements.items() if isinstance(placement, Divided)]
+        summed = [name.rpartition(".")[0] for name in self._found.partial]
+        placed = [name for name in (*self.placements, *self._dropouts, *summed) if name in self._layers]
+        readers = [name for name in self._found.readers if name in self._layers]
+        whole = WholeModule(
+            self._layers, self.parts, placed, counted, readers, self._found.layouts, self.axis, self._group
+        )
+        self._undo.append(whole.remove)
+        for chunk in chunks:
+            vars(chunk)["_call_impl"] = partial(whole.compute, chunk._call_impl)
+            self._undo.append(partial(delattr, chunk, "_call_impl"))
+
     def restore(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
         """Restore the whole module. All ranks of the axis."""
         self._disarrange()
         for name, tensor in self._tensors.items():
             for array in _alike(tensor, optimizers):
-                array.data = self._gather(array.data, self.parts[name])
+                array.data = gather_parts(array.data, self.parts[name], self._group)
 
     @contextmanager
     def whole(self) -> Iterator[None]:
         """Context in which each rank has the whole module, which it can compute alone. All ranks of the axis."""
-        own = {name: tensor.data for name, tensor in self._tensors.items()}
+        with plain():
+            own = {name: tensor.data for name, tensor in self._tensors.items()}
         self.restore()
         try:
             yield
@@ -281,6 +308,8 @@ class PlacedLayers:
                 if not torch.equal(changed, own[name]):
                     own[name].copy_(changed)
             self._arrange()
+            if self._chunks is not None:
+                self.take_over(self._chunks)
 
     def _arrange(self) -> None:
         """Make layers compute this rank's part."""
@@ -294,8 +323,8 @@ class PlacedLayers:
                     number = getattr(layer, attribute)
                     setattr(layer, attribute, number // self.axis.size)
                     self._undo.append(partial(setattr, layer, attribute, number))
-            elif isinstance(placement, Replicated):
-                self._undo.append(layer.register_forward_hook(self._sum_gradient).remove)
+            elif isinstance(placement, Replicated):  # each rank uses a part of its outputs, so gradients are summed
+                self._undo.append(_end_forward_with(layer, partial(apply_operator, self.axis.made_by_all.transposed)))
             elif isinstance(placement, Split):
                 self._convert(name, partial(share_features, axis=self.axis))
             else:
@@ -307,7 +336,7 @@ class PlacedLayers:
                 if self._ranks and isinstance(placement, Column) and placement.for_loss:
                     classes = SplitClasses(self.axis, outputs.ranges[0], outputs.length)
                     last = outermost(name, self._layers)
-                    self._undo.append(last.register_forward_hook(partial(_as_logits, classes)).remove)
+                    self._undo.append(_end_forward_with(last, partial(_as_logits, classes)))
         for name, layer in self._layers.items():
             has_parts = any(placed.startswith(f"{name}.") for placed in self.placements)
             if has_parts and isinstance(layer, torch.nn.TransformerEncoderLayer):
@@ -331,10 +360,6 @@ class PlacedLayers:
         }
         self._undo.append(convert_layer(self._layers[name], computed, self.axis, convert))
 
-    def _sum_gradient(self, _: Any, __: Any, output: torch.Tensor) -> torch.Tensor:
-        """Each rank uses only a part of an activation that all have, so the gradients are summed."""
-        return apply_operator(self.axis.made_by_all.transposed, output)
-
     def _disarrange(self) -> None:
         while self._undo:
             self._undo.pop()()
@@ -343,12 +368,6 @@ class PlacedLayers:
         """Use the results of the placement check for these layers. Before `place`."""
         self._found, self._dropouts = found, dict(found.dropouts)
         self._partial = [self.model.get_parameter(name) for name in found.partial]
-
-    def _gather(self, own: torch.Tensor, parts: Parts) -> torch.Tensor:
-        """The whole tensor; its bits are summed as integers, so the result is exact."""
-        bits = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[own.itemsize]
-        whole = self._group.all_reduce(among_zeros(own.contiguous().view(bits), parts))
-        return whole.view(own.dtype)  # type: ignore[no-any-return]
 
     @staticmethod
     def change_samples(output: torch.Tensor, change: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
@@ -387,7 +406,18 @@ def _take(
     return SplitLinear.take(layer, axis, inputs, outputs, gathers=gathers, is_transposed=matrix.is_transposed)
 
 
-def _as_logits(classes: SplitClasses, _: Any, __: Any, output: torch.Tensor) -> torch.Tensor:
+def _end_forward_with(layer: torch.nn.Module, change: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[], None]:
+    """Change the output of a layer before any hook sees it; returns a function that undoes this."""
+    before = vars(layer).get("forward")
+    layer.forward = partial(_changed, layer.forward, change)
+    return partial(setattr, layer, "forward", before) if before else partial(delattr, layer, "forward")
+
+
+def _changed(forward: Callable[..., Any], change: Callable[[Any], Any], /, *args: Any, **kwargs: Any) -> Any:
+    return change(forward(*args, **kwargs))
+
+
+def _as_logits(classes: SplitClasses, output: torch.Tensor) -> torch.Tensor:
     logits = SplitLogits.of(output, classes)
     vars(logits).update(vars(output))  # which rows it has, on the domain axis
     return logits
@@ -412,16 +442,15 @@ def _compute_padded(layer: torch.nn.TransformerEncoderLayer) -> Callable[[], Non
     Without gradients a `torch.nn.TransformerEncoder` removes the padding: its layers get a nested tensor, which split
     layers cannot compute.
     """
-    forward = layer.forward
-
-    def padded(src: torch.Tensor, *given: Any, **named: Any) -> torch.Tensor:
-        if not src.is_nested:
-            return forward(src, *given, **named)
-        lengths = [len(sample) for sample in src.unbind()]
-        whole = src.to_padded_tensor(0.0)
-        is_padding = torch.arange(whole.shape[1]) >= torch.tensor(lengths)[:, None]
-        outputs = forward(whole, *given, **{**named, "src_key_padding_mask": is_padding.to(whole.device)})
-        return torch.nested.as_nested_tensor([one[:length] for one, length in zip(outputs, lengths, strict=True)])
-
-    layer.forward = padded  # type: ignore[method-assign]
+    layer.forward = partial(_padded, layer.forward)  # type: ignore[method-assign]
     return partial(delattr, layer, "forward")
+
+
+def _padded(forward: Callable[..., torch.Tensor], src: torch.Tensor, *given: Any, **named: Any) -> torch.Tensor:
+    if not src.is_nested:
+        return forward(src, *given, **named)
+    lengths = [len(sample) for sample in src.unbind()]
+    whole = src.to_padded_tensor(0.0)
+    is_padding = torch.arange(whole.shape[1]) >= torch.tensor(lengths)[:, None]
+    outputs = forward(whole, *given, **{**named, "src_key_padding_mask": is_padding.to(whole.device)})
+    return torch.nested.as_nested_tensor([one[:length] for one, length in zip(outputs, lengths, strict=True)])

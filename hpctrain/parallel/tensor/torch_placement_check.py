@@ -27,6 +27,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
+from hpctrain.parallel.tensor.torch_layouts import Activations, readers_of
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
@@ -71,9 +72,11 @@ def check(
             return condensed(gradient)
 
         derived = [number for number, x in enumerate(tensors_in(example_inputs)) if x.is_floating_point()]
-        whole = _record(model, example_inputs, derived, keep=keep)
-        if whole.error and derived:  # the model need not be differentiable with respect to its inputs
-            derived, whole = [], _record(model, example_inputs, [], keep=keep)
+        of_whole, of_last_rank = Activations(), Activations()
+        with readers_of(model, parts[0]) as readers:
+            whole = _record(model, example_inputs, derived, of_whole, keep=keep)
+            if whole.error and derived:  # the model need not be differentiable with respect to its inputs
+                derived, whole = [], _record(model, example_inputs, [], of_whole, keep=keep)
         if whole.error:
             raise ModelError(
                 f"example_inputs: the model raises an error for them, in float64 as in all checks: {whole.error}"
@@ -82,7 +85,7 @@ def check(
         _refuse_blind(whole, smallest)
 
         def compute(placements: Mapping[str, LayerPlacement]) -> tuple[Sequence[_Explanation], PlacementFindings]:
-            of_ranks = partial(_compute, model, placements, example_inputs, derived, num_ranks, whole)
+            of_ranks = partial(_compute, model, placements, example_inputs, derived, num_ranks, whole, of_last_rank)
             ranks = of_ranks(PlacementFindings())
             if dropouts := _split_dropouts(model, whole, ranks[-1][1]):
                 ranks = of_ranks(PlacementFindings(dropouts))
@@ -110,16 +113,22 @@ def check(
                 f"{' and '.join(map(_quoted, used)) or 'that layer'} by replicated()"
             )
         differing = {place for rank in ranks for place in rank.differing_inputs()}
-        return PlacementFindings(found.dropouts, in_parts, [derived[place] for place in sorted(differing)])
+        side_by_side = {1, *(placed.side_by_side for placed in placements.values() if isinstance(placed, Column))}
+        layouts = of_last_rank.layouts(of_whole, TensorAxis(num_ranks - 1, num_ranks), side_by_side)
+        inputs = [derived[place] for place in sorted(differing)]
+        return PlacementFindings(found.dropouts, in_parts, inputs, layouts, readers)
 
 
-def _record(model: torch.nn.Module, inputs: Any, derived: Sequence[int], **how: Any) -> RecordedPass:
+def _record(
+    model: torch.nn.Module, inputs: Any, derived: Sequence[int], activations: Activations | None, **how: Any
+) -> RecordedPass:
     """A pass with the gradients of the input tensors that have these numbers. `how`: see `record_pass`."""
     leaves = {number: x.detach().requires_grad_() for number, x in enumerate(tensors_in(inputs)) if number in derived}
 
     def forward() -> Any:
         numbers = count()  # of copies, which the model may change in place
-        return call_with(model, each_tensor(inputs, lambda x: leaves.get(next(numbers), x).clone()))
+        call = partial(call_with, model, each_tensor(inputs, lambda x: leaves.get(next(numbers), x).clone()))
+        return activations.record(model, call) if activations else call()
 
     return record_pass(model, forward, leaves=[*leaves.values()], **how)
 
@@ -131,6 +140,7 @@ def _compute(
     derived: Sequence[int],
     num_ranks: int,
     whole: RecordedPass,
+    of_last_rank: Activations,
     found: PlacementFindings,
 ) -> list[tuple[PlacedLayers, RecordedPass]]:
     """The module parts and passes of this number of simulated ranks."""
@@ -148,7 +158,10 @@ def _compute(
 
     def compute(rank: int) -> RecordedPass:
         own, of_rank = placed[rank].model, partial(directions, rank)
-        return _record(own, inputs, derived, directions=of_rank, keep=lambda _, gradient: condensed(gradient))
+        activations = of_last_rank if rank == num_ranks - 1 else None
+        return _record(
+            own, inputs, derived, activations, directions=of_rank, keep=lambda _, gradient: condensed(gradient)
+        )
 
     return [*zip(placed, ranks.run(compute), strict=True)]
 

@@ -1,0 +1,449 @@
+"""Makes a module with divided layers look whole to the code of the user's own loop.
+
+                                  the module's own `forward`    the loop, the loss, hooks
+    divided weights               the part, in their layer      `SplitTensor`
+    inputs and outputs of layers  the part                      whole: also for a direct call, `model.encoder(x)`
+    activations in attributes     the part                      `SplitTensor`
+
+An activation that is no block of the whole one, such as a sum over the features of a rank, is an `UnknownPart`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from itertools import dropwhile
+from traceback import walk_stack
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpctrain.collectives.agreement import DifferentCallsError
+from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
+from hpctrain.errors import ModelError
+from hpctrain.layout.parts import Part, Parts, held_shape
+from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.nn.torch_autograd import eager
+from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.in_step import note_failure, out_of_step, require_in_step
+from hpctrain.parallel.tensor.torch_cut import Cut
+from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
+from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, unmarked, whole_value
+from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed
+from hpctrain.parallel.torch_user_hooks import (
+    Conversion,
+    Conversions,
+    HookedCall,
+    Path,
+    ShownTensors,
+    by_path,
+    has_backward_hooks,
+    has_hooks,
+)
+from hpctrain.tracing.torch_pytree import each_tensor
+
+_CALLING = __name__, HookedCall.__module__, torch.nn.Module.__module__  # the code between a caller and `forward`
+_CALLS = "_wrapped_call_impl", "_call_impl", "inner"
+
+
+class UnknownPart(TensorPart):
+    """An activation that differs between ranks, and from which they cannot make the whole one."""
+
+    _label: str
+
+    def refusal(self, operation: str) -> str:
+        """For everything."""
+        return (
+            f"{operation} got {self._label}, which each rank has computed from its own heads or features: use the "
+            "output of a layer with column() instead, or compute this inside `with hpctrain.consensus(model):`, where "
+            "the model is whole"
+        )
+
+    def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """It can be kept."""
+        if name_of(func) not in ("clone", "cpu", "detach"):
+            self.refuse(name_of(func))
+        return _Unknown(self._label).whole(func(unmarked(self), *args[1:], **kwargs))
+
+    def describe(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Its gradient is a part, too."""
+        if name_of(func) in ("register_hook", "retain_grad"):
+            self.refuse(name_of(func))
+        return super().describe(func, args, kwargs)
+
+
+@dataclass(frozen=True)
+class _Unknown:
+    label: str
+
+    def whole(self, own: torch.Tensor) -> torch.Tensor:
+        shown = unmarked(own)
+        UnknownPart.mark(shown, _label=self.label)
+        return shown
+
+    def own(self, whole: torch.Tensor) -> torch.Tensor:
+        if not isinstance(whole, UnknownPart):
+            raise ModelError(
+                f"a hook has replaced {self.label}, which each rank computes from its own heads or features: change "
+                "the output of a layer with column() instead"
+            )
+        return unmarked(whole)
+
+
+@dataclass(frozen=True)
+class _Split:
+    cut: Cut
+    label: str
+
+    def whole(self, own: torch.Tensor) -> torch.Tensor:
+        return self.cut.gather(own, self.label)
+
+    def own(self, whole: torch.Tensor) -> torch.Tensor:
+        if whole.dim() < -self.cut.dim or whole.shape[self.cut.dim] != self.cut.part.length:
+            raise ModelError(
+                f"{self.label} must have {self.cut.part.length} elements in dim {self.cut.dim}, which ranks divide, "
+                f"but has the shape {tuple(whole.shape)}"
+            )
+        return own_part(whole, self.cut, self.label)
+
+
+@dataclass(frozen=True)
+class _UsedInParts:
+    """In between, each rank has the whole gradient; before and after, the sum over ranks is."""
+
+    axis: TensorAxis
+
+    def whole(self, own: torch.Tensor) -> torch.Tensor:
+        return apply_operator(Operator(backward=lambda gradient: gradient / self.axis.size, takes_stacks=True), own)
+
+    def own(self, whole: torch.Tensor) -> torch.Tensor:
+        return apply_operator(self.axis.used_by_all, whole_value(whole))
+
+
+@dataclass(frozen=True)
+class _Weight:
+    """A divided weight of a layer, or of a layer in it, which is `tensors[key]`."""
+
+    tensors: dict[str, Any]
+    key: str
+    name: str
+    cut: Cut
+    held: tuple[int, ...]
+
+
+class WholeModule:
+    """Until `remove`. All ranks of the axis make the same calls of the module and its layers."""
+
+    def __init__(
+        self,
+        layers: Mapping[str, torch.nn.Module],
+        parts: Mapping[str, Parts],
+        placed: Collection[str],
+        with_counts: Collection[str],
+        readers: Collection[str],
+        layouts: Layouts,
+        axis: TensorAxis,
+        group: Group,
+    ) -> None:
+        """For the `layers` of a module by name, whose weights have these `parts`.
+
+        Args:
+            placed: the layers that need other ranks, or their own part of the inputs.
+            with_counts: those with numbers of this rank, such as its heads.
+            readers: those whose own code computes with the parts of weights.
+            layouts: from the check of placements.
+            axis, group: the ranks.
+        """
+        self.axis, self.group = axis, group
+        self.is_inside = False  # whether the module's own code is running
+        self.shown = ShownTensors()
+        self._is_in_pass = False
+        self._marked: list[torch.Tensor] = []
+        weights = []
+        for name, held in parts.items():
+            owner, _, key = name.rpartition(".")
+            tensors = layers[owner]._parameters if key in layers[owner]._parameters else layers[owner]._buffers
+            weights.append(_Weight(tensors, key, name, Cut.of(held, group), held_shape(held)))
+            if not isinstance(tensors[key], SplitTensor):
+                SplitTensor.mark_weight(tensors[key], weights[-1].cut, name)
+                self._marked.append(tensors[key])
+        readers = {*readers, *(name.rpartition(".")[0] for name in parts)}
+        above = {name: _with_parents(name) for name in (*placed, *readers)}
+        collective = {parent for parents in above.values() for parent in parents}
+        unclear = (name for name in placed if any(len(found) > 1 for found in layouts.get(name, {}).values()))
+        with_own_code = {*with_counts, *readers, *(parent for name in unclear for parent in above[name][1:])}
+        self._with_own_code = [layers[name] for name in with_own_code if name in layers]
+        self._calls, self._attributes = list[_SplitCall](), list[tuple[_SplitCall, Path]]()
+        self._replaced: list[tuple[dict[str, Any], str, torch.Tensor, torch.Tensor]] = []
+        for name, layer in layers.items():
+            own = layouts.get(name, {})
+            divided = [path for path, found in own.items() if {*found} != {WHOLE}]
+            if name in collective or divided:
+                read = [w for w in weights if name in _with_parents(w.name)] if name in readers else None
+                self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
+                self._attributes += [(self._calls[-1], path) for path in divided if path[0] == "attribute"]
+        self._hooks = [layers[w.name.rpartition(".")[0]].register_load_state_dict_pre_hook(_load) for w in weights]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> WholeModule:
+        """For a copy of the module, which has the same ranks."""
+        copy = memo[id(self)] = object.__new__(WholeModule)
+        memo[id(self.group)] = self.group
+        vars(copy).update(deepcopy({**vars(self), "_hooks": [], "_replaced": [], "_marked": []}, memo))
+        return copy
+
+    def remove(self) -> None:
+        """Show the parts of this rank again."""
+        for call in self._calls:
+            call.remove()
+        for hook in self._hooks:
+            hook.remove()
+        for tensor in self._marked:
+            SplitTensor.unmark_weight(tensor)
+
+    @eager
+    def is_called_by_own_code(self) -> bool:
+        """Whether a method other than `forward` is running, of a layer whose code only works with parts."""
+        frames = (frame for frame, _ in walk_stack(sys._getframe()))
+        for frame in dropwhile(lambda frame: frame.f_globals.get("__name__") in _CALLING, frames):
+            if frame.f_globals.get("__name__") == _CALLING[0]:  # a hook is running
+                return False
+            if frame.f_code.co_varnames[:1] == ("self",):
+                caller = frame.f_locals.get("self")
+                if any(caller is layer for layer in self._with_own_code) and frame.f_code.co_name not in _CALLS:
+                    return True
+        return False
+
+    def compute(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function that belongs to the module's own code, such as a chunk of a stage."""
+        with self.in_pass("a stage"):
+            before, self.is_inside = self.is_inside, True
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self.is_inside = before
+
+    @contextmanager
+    def in_pass(self, name: str) -> Iterator[None]:
+        """Context of an outermost call. All ranks."""
+        if self._is_in_pass or torch._C._current_graph_task_id() != -1:
+            yield
+            return
+        action = f"a forward pass of {name}"
+        self._agree_on_hooks(action)
+        for attributes, key, own, shown in self._replaced:
+            if attributes.get(key) is shown:
+                attributes[key] = own
+                SplitTensor.unmark(own, "_cut", "_label")
+        self._is_in_pass, self._replaced = True, []
+        try:
+            yield
+            self.shown.end_pass()
+            self._show_attributes()
+        except DifferentCallsError as error:
+            raise out_of_step(self.group, action) from error
+        except Exception as error:
+            note_failure(self.group, action, error)
+            raise
+        finally:
+            self._is_in_pass = False
+            self.shown.end_pass(has_raised=True)
+
+    def _agree_on_hooks(self, action: str) -> None:
+        """A hook on one rank, such as a logger's, needs the parts of all."""
+        hooked = [has_hooks(call.module) for call in self._calls]
+        if require_in_step(self.group, action, any(hooked)):
+            hooked = self.group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
+        for call, is_hooked in zip(self._calls, hooked, strict=True):
+            call.is_hooked = is_hooked
+
+    def _show_attributes(self) -> None:
+        for call, path in self._attributes:
+            attributes, key = vars(call.module), path[1]
+            if type(own := attributes.get(key)) is not torch.Tensor:
+                continue
+            label = f'the attribute "{key}" of {call.label}'
+            conversion = call.conversion(path, own, label)
+            if isinstance(conversion, _Split):
+                shown = own if own.retains_grad else unmarked(own)
+                SplitTensor.mark(shown, _cut=conversion.cut, _label=label)
+            else:
+                shown = conversion.whole(own) if conversion else own
+            attributes[key] = shown
+            self._replaced.append((attributes, key, own, shown))
+
+
+class _SplitCall(HookedCall):
+    """The calls of a module that has divided layers, or gets or returns divided activations.
+
+    Attributes:
+        is_hooked: whether any rank had hooks on it when the pass began.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        module: torch.nn.Module,
+        whole: WholeModule,
+        layouts: Mapping[Path, Collection[Layout]],
+        weights: list[_Weight] | None,
+        *,
+        is_collective: bool,
+    ) -> None:
+        """`weights`: the divided ones in it, if its own code reads some."""
+        super().__init__(name, module, whole.shown)
+        self.label, self.is_hooked = f'"{name}"' if name else "the model", False
+        self._whole, self._layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
+        self._was_inside = True  # in its last call: checkpoint() repeats it in the backward pass
+
+    def _is_inside(self) -> bool:
+        whole = self._whole
+        if whole.is_inside:
+            self._was_inside = True
+        elif torch._C._current_graph_task_id() == -1:
+            self._was_inside = whole.is_called_by_own_code()
+        return self._was_inside
+
+    def call(self, *args: Any, **kwargs: Any) -> Any:
+        whole, is_inside = self._whole, self._is_inside()
+        if is_inside and not self.is_hooked and whole.is_inside:
+            return self._inner_call(*args, **kwargs)
+        if not is_inside and not self._is_collective:  # such as an activation function
+            return self._inner_call(*args, **kwargs)
+        return self._call_from_outside(is_inside, args, kwargs)
+
+    def _call_from_outside(self, is_inside: bool, args: Any, kwargs: Any) -> Any:
+        whole = self._whole
+        before = whole.is_inside
+        with whole.in_pass(self.label):
+            try:
+                if not is_inside:
+                    return self._inner_call(*args, **kwargs)
+                whole.is_inside = not self.is_hooked
+                if not self.is_hooked:
+                    return self._inner_call(*args, **kwargs)
+                with typed():
+                    return self.call_with_wholes(args, kwargs)
+            finally:
+                whole.is_inside = before
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if self._of_inputs is not None:
+            return self.forward_of_wholes(self._forward_of_parts, self._of_inputs, args, kwargs)
+        if self._is_inside():
+            return self._forward_of_parts(*args, **kwargs)
+        if not self._is_collective:
+            return self._inner_forward(*args, **kwargs)
+        with self._whole.in_pass(self.label):
+            if any(type(x) is not torch.Tensor for _, x in by_path((args, kwargs))):
+                args, kwargs = each_tensor((args, kwargs), _as_input)
+            of_inputs = {
+                path: conversion
+                for path, _ in by_path({"in": (args, kwargs)})
+                if (conversion := self._of_whole_input(path))
+            }
+            return self.forward_of_wholes(self._forward_of_parts, of_inputs, args, kwargs)
+
+    def _forward_of_parts(self, *args: Any, **kwargs: Any) -> Any:
+        whole = self._whole
+        before, whole.is_inside = whole.is_inside, True
+        try:
+            if self._weights is None:
+                return self._inner_forward(*args, **kwargs)
+            return self._forward_of_plain(self._weights, args, kwargs)
+        finally:
+            whole.is_inside = before
+
+    @eager
+    def _forward_of_plain(self, weights: list[_Weight], args: Any, kwargs: Any) -> Any:
+        """Whole weights in the place of its own, as from `torch.func.functional_call`, are reduced to their parts."""
+        replaced = []
+        for weight in weights:
+            tensor = weight.tensors.get(weight.key)
+            if tensor is not None and not isinstance(tensor, SplitTensor) and tensor.shape != weight.held:
+                replaced.append((weight, tensor))
+        try:
+            for weight, tensor in replaced:
+                weight.tensors[weight.key] = _Split(weight.cut, f'"{weight.name}"').own(tensor)
+            with plain():
+                return self._inner_forward(*args, **kwargs)
+        finally:
+            for weight, tensor in replaced:
+                weight.tensors[weight.key] = tensor
+
+    @eager
+    def conversions(self, nest: Any) -> Conversions:
+        found = {}
+        for path, tensor in by_path(nest):
+            label = f"{'an input' if path[0] == 'in' else 'an output'} of {self.label}"
+            if not isinstance(tensor, SplitLogits) and (conversion := self.conversion(path, tensor, label)):
+                found[path] = conversion
+                if isinstance(conversion, _Unknown) and has_backward_hooks(self.module):
+                    conversion.whole(tensor).refuse("a backward hook")  # type: ignore[attr-defined]
+        return found
+
+    def conversion(self, path: Path, own: torch.Tensor, label: str) -> Conversion | None:
+        """None if this rank has the whole activation and its gradient. All ranks."""
+        layouts = {*self._layouts.get(path, ())} or {WHOLE, UNKNOWN}  # the example inputs did not lead to it
+        if len(layouts) > 1:
+            alike = layouts & {WHOLE, USED_IN_PARTS}
+            layouts = alike if alike and _is_same_everywhere(own, self._whole.group, label) else layouts - alike
+        if len(layouts) > 1:
+            layouts = {layout for layout in layouts if self._fits(layout, own)}
+        layout = layouts.pop() if len(layouts) == 1 else UNKNOWN
+        return self._conversion_of(layout if self._fits(layout, own) else UNKNOWN, label)
+
+    def _of_whole_input(self, path: Path) -> Conversion | None:
+        layouts = {*self._layouts.get(path, [WHOLE])}
+        if len(layouts) > 1 or layouts == {UNKNOWN}:
+            raise ModelError(
+                f"{self.label} cannot be called by itself, because in the model each rank calls it with its own heads "
+                "or features: call the model, or do this inside `with hpctrain.consensus(model):`"
+            )
+        return self._conversion_of(layouts.pop(), f"an input of {self.label}")
+
+    def _conversion_of(self, layout: Layout, label: str) -> Conversion | None:
+        if layout.kind == "split":
+            return _Split(Cut(layout.dim, self._part(layout), self._whole.group), label)
+        return None if layout == WHOLE else _Unknown(label) if layout == UNKNOWN else _UsedInParts(self._whole.axis)
+
+    def _part(self, layout: Layout) -> Part:
+        return Part.of(layout.length, self._whole.axis.size, self._whole.axis.rank, layout.side_by_side)
+
+    def _fits(self, layout: Layout, own: torch.Tensor) -> bool:
+        """A dim in which heads and samples are merged has another length for another batch."""
+        return layout.kind != "split" or (own.dim() >= -layout.dim and own.shape[layout.dim] == self._part(layout).size)
+
+
+def _with_parents(name: str) -> list[str]:
+    levels = name.split(".") if name else []
+    return [".".join(levels[:number]) for number in range(len(levels), -1, -1)]
+
+
+def _as_input(tensor: torch.Tensor) -> torch.Tensor:
+    """A module may get back what it has returned, such as a cache of keys."""
+    return unmarked(tensor) if isinstance(tensor, UnknownPart) else whole_value(tensor)
+
+
+def _is_same_everywhere(tensor: torch.Tensor, group: Group, label: str) -> bool:
+    """Whether all ranks have the same values, up to rounding. All ranks."""
+    require_in_step(group, label)
+    with torch._C._DisableFuncTorch(), torch._C.DisableTorchFunction():
+        values = torch.func.debug_unwrap(tensor).detach().reshape(-1).real.float().nan_to_num(0, 0, 0)
+        factors = torch.arange(len(values), device=values.device).cos()
+        own = np.array([len(values), float(values.norm()), float(values @ factors)])
+    largest, smallest = group.all_reduce(np.stack([own, -own]), Op.MAX) * [[1], [-1]]
+    return bool(largest[0] == smallest[0] and max(largest[1:] - smallest[1:]) <= 1e-4 * largest[1])
+
+
+def _load(layer: torch.nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    """A state may also have the parts of this rank."""
+    for key, tensor in (*layer._parameters.items(), *layer._buffers.items()):
+        value = state.get(prefix + key)
+        if isinstance(tensor, SplitTensor) and type(value) is torch.Tensor and value.shape == unmarked(tensor).shape:
+            state[prefix + key] = SplitTensor.alias(value, tensor._cut, tensor._label)
