@@ -40,6 +40,15 @@ class Cell:
     def __str__(self) -> str:
         return f"{self.habit.name}-{self.mesh.name}-{self.width}-{self.nodes}"
 
+    def is_in(self, pairs: set[tuple[str, str]]) -> bool:
+        """Whether its mesh is among these with its habit, or with a source of it."""
+        return any((name, self.mesh.name) in pairs for name in self.habit.sources or [self.habit.name])
+
+    @property
+    def shows_refusals(self) -> bool:
+        """Whether it is refused if it is in the record: see `refusals.py`."""
+        return self.nodes == "two_nodes" and not self.habit.sources
+
 
 def cells_of(habits: Iterable[Habit]) -> list[Cell]:
     return [Cell(*values) for values in product(habits, MESHES.values(), WIDTHS, NODES)]

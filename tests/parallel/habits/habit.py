@@ -41,6 +41,7 @@ class Habit:
         placements: for meshes with `tensor`; None: those of the model.
         settings: further arguments of `distribute`. With `precision` the ranks get the model in float32.
         works: the meshes that must not refuse it.
+        sources: the habits of which a random one consists.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Habit:
     placements: Mapping[str, Any] | None = field(default_factory=PLACEMENTS.copy)
     settings: Mapping[str, Any] = field(default_factory=dict)
     works: Callable[[Mesh], bool] = nowhere
+    sources: tuple[str, ...] = ()
 
     @property
     def title(self) -> str:

@@ -198,3 +198,32 @@ def change_in_consensus(model, optimizer, loop):
         for p in model.parameters():
             p.div_(p.norm())
     loop.train(1)
+
+
+@habit()
+def norm_on_first_rank(model, optimizer, loop):
+    """Only rank 0 logs the norm of the weights."""
+    norms = []
+    for _ in range(2):
+        if loop.rank == 0:
+            norms.append(sum(p.detach().square().sum().item() for p in model.parameters()))
+        loop.train(1)
+    loop.note(loop.from_first_rank(norms), "norms")
+
+
+@habit()
+def sharpness_aware(model, optimizer, loop):
+    """Compute the gradient again at weights that were moved along it (SAM)."""
+    for x, y in loop.batches():
+        optimizer.zero_grad()
+        loop.backward(squares, x, y)
+        with torch.no_grad():
+            moves = {p: 0.01 * p.grad for p in model.parameters() if p.grad is not None}
+            for p, move in moves.items():
+                p.add_(move)
+        optimizer.zero_grad()
+        loop.backward(squares, x, y)
+        with torch.no_grad():
+            for p, move in moves.items():
+                p.sub_(move)
+        optimizer.step()

@@ -33,11 +33,12 @@ from habits import refusals
 from habits.cells import NODES, Cell, CellRun, cells_of, oracle
 from habits.habit import all_habits
 from habits.networks import WIDTHS
+from habits.random_cells import random_cell
 from hpctrain.comm.local.memory import LocalProcess, create
 from hpctrain.launch.environment import with_local_process
 
 _CELLS_OF_A_LAUNCH = 50
-_SECONDS_FOR_THE_OTHERS = 8.0  # to raise an error too
+_SECONDS_FOR_THE_OTHERS = 2.0  # to raise an error too
 
 
 class Outcome(NamedTuple):
@@ -111,19 +112,27 @@ class _Launch:
         for pipe in self._pipes:
             pipe.send(question)
         answers: dict[int, Outcome] = {}
-        deadline = time.monotonic() + self._seconds
+        deadline = self._clock() + self._seconds
         while waiting := [pipe for rank, pipe in enumerate(self._pipes) if rank not in answers]:
-            ready = wait(waiting, max(deadline - time.monotonic(), 0))
+            ready = wait(waiting, 0.5)
             for rank in (rank for rank, pipe in enumerate(self._pipes) if pipe in ready):
                 try:
                     answers[rank] = self._pipes[rank].recv()
                 except (EOFError, ConnectionError):
                     answers[rank] = Outcome("crashed", "the process has ended")
                 if answers[rank].kind == "refused":
-                    deadline = min(deadline, time.monotonic() + _SECONDS_FOR_THE_OTHERS)
-            if not ready or any(answer.kind == "crashed" for answer in answers.values()):
+                    deadline = min(deadline, self._clock() + _SECONDS_FOR_THE_OTHERS)
+            if self._clock() > deadline or any(answer.kind == "crashed" for answer in answers.values()):
                 break
         return _together(answers, self.size)
+
+    def _clock(self) -> float:
+        """Seconds without those in which ranks have waited for a core: a busy machine makes no cell hang."""
+        waited = [0]
+        for pid in self._processes:
+            with suppress(OSError):
+                waited.append(int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]))
+        return time.monotonic() - max(waited) / 1e9
 
     def end(self) -> None:
         for pid, pipe in zip(self._processes, self._pipes, strict=True):
@@ -147,7 +156,7 @@ def _together(answers: dict[int, Outcome], size: int) -> Outcome:
     return Outcome("right") if len(answers) == size else Outcome("hangs", f"only ranks {sorted(answers)} have ended")
 
 
-def survey(cells: Sequence[Cell], seconds: float = 90.0) -> Iterator[tuple[Cell, Outcome]]:
+def survey(cells: Sequence[Cell], seconds: float = 30.0) -> Iterator[tuple[Cell, Outcome]]:
     """Each cell with its outcome. One that takes more than `seconds` hangs."""
     launch = None
     try:
@@ -166,19 +175,19 @@ def survey(cells: Sequence[Cell], seconds: float = 90.0) -> Iterator[tuple[Cell,
 
 def fault(cell: Cell, outcome: Outcome, refused: refusals.Pairs) -> str:
     """What a test of the cell would fail for; empty if it would pass."""
-    is_recorded = (cell.habit.name, cell.mesh.name) in refused
+    is_recorded = cell.is_in(refused)
     if outcome.kind == "right":
-        return "no longer refused" if is_recorded and cell.nodes == "two_nodes" else ""
+        return "no longer refused" if is_recorded and cell.shows_refusals else ""
     if outcome.kind == "refused":
-        return "must work" if cell.habit.works(cell.mesh) else "" if is_recorded else "newly refused"
+        return "" if is_recorded else "must work" if cell.habit.works(cell.mesh) else "newly refused"
     return outcome.kind
 
 
 def _record(outcomes: dict[Cell, Outcome]) -> None:
     """Update the record and its table for the cells that were run."""
     refused, still_open = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN)
-    pairs = {cell: (cell.habit.name, cell.mesh.name) for cell in outcomes}
-    refused -= {pair for cell, pair in pairs.items() if cell.nodes == "two_nodes"}
+    pairs = {cell: (cell.habit.name, cell.mesh.name) for cell in outcomes if not cell.habit.sources}
+    refused -= {pair for cell, pair in pairs.items() if cell.shows_refusals}
     refused |= {
         pair for cell, pair in pairs.items() if outcomes[cell].kind == "refused" and not cell.habit.works(cell.mesh)
     }
@@ -211,7 +220,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--nodes", nargs="+", choices=NODES, default=NODES)
     parser.add_argument("--sample", type=int, help="so many of these cells, at random")
     parser.add_argument("--seed", type=int, default=0, help="of --sample")
-    parser.add_argument("--seconds", type=float, default=90.0, help="after which a cell hangs")
+    parser.add_argument("--random", nargs="+", type=int, help="instead, the random cells of these seeds")
+    parser.add_argument("--seconds", type=float, default=30.0, help="after which a cell hangs")
     parser.add_argument("--record", action="store_true", help="update refused.txt and docs/habits.md")
     parser.add_argument("--log", type=Path, help="append a line of JSON for each cell")
     parser.add_argument("-v", "--verbose", action="store_true", help="also known refusals; tracebacks of faults")
@@ -229,6 +239,8 @@ def main() -> int:
         and cell.width in options.width
         and cell.nodes in options.nodes
     ]
+    if options.random:
+        cells = [*map(random_cell, options.random)]
     if options.sample:
         cells = random.Random(options.seed).sample(cells, min(options.sample, len(cells)))
     cells.sort(key=lambda cell: (cell.mesh.ranks, cell.width, cell.habit.name))
@@ -238,7 +250,8 @@ def main() -> int:
         outcomes[cell], problem = outcome, fault(cell, outcome, refused)
         num_faults += bool(problem)
         if problem or (options.verbose and outcome.message):
-            print(f"{problem or outcome.kind}: {cell}: {outcome.message[: None if options.verbose else 240]}")
+            message = outcome.message if options.verbose else outcome.message[:240]
+            print(f"{problem or outcome.kind}: {cell}", *cell.habit.sources, f"({message})")
             print(outcome.trace if options.verbose and problem else "", end="", flush=True)
         if options.log:
             with options.log.open("a") as log:

@@ -20,7 +20,7 @@ SEED = 0
 
 
 def cells(habit: Habit) -> list[Cell]:
-    return [cell for cell in cells_of([habit]) if (habit.name, cell.mesh.name) not in OPEN]
+    return [cell for cell in cells_of([habit]) if not cell.is_in(OPEN)]
 
 
 def share() -> list[Cell]:
@@ -38,7 +38,7 @@ def on(ranks: int, value: object, name: str) -> Any:
 
 
 def check(cell: Cell, group: Group) -> None:
-    is_recorded = (cell.habit.name, cell.mesh.name) in REFUSED
+    is_recorded = cell.is_in(REFUSED)
     run, refusal = CellRun(cell, group), None
     try:
         assert not (difference := run.difference()), f"{cell}: {difference}"
@@ -49,7 +49,7 @@ def check(cell: Cell, group: Group) -> None:
         refusal = error
     are_causes = group.comm.gather_objects(refusal and isinstance(refusal, InputError))
     if are_causes == [None] * group.size:
-        assert not (is_recorded and cell.nodes == "two_nodes"), f"{cell} is no longer refused: --record it"
+        assert not (is_recorded and cell.shows_refusals), f"{cell} is no longer refused: --record it"
     else:
         assert None not in are_causes, f"{cell} is refused on some ranks only: {refusal}"
         assert any(are_causes), f"{cell}: {refusal}"
