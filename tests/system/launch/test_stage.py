@@ -22,7 +22,6 @@ PACKAGES = (
     "annotated_types",
     "typing_extensions",
     "typing_inspection",
-    "safetensors",
     "threadpoolctl",
     "mpi4py",
 )
@@ -86,7 +85,7 @@ def test_ranks_import_and_read_from_their_node(
         packages = f"{venv}/lib/python3.{sys.version_info.minor}/site-packages"
         for module, original in {
             "hpctrain.train.run": f"{repository}/hpctrain/train/run.py",
-            "safetensors": f"{packages}/safetensors/__init__.py",
+            "numpy.random": f"{packages}/numpy/random/__init__.py",
             "hpctrain.launch.environment": None,  # before the copies were there
         }.items():
             copy = re.compile(rf"{node}/hpctrain-\d+/(environment_without_torch|code)-[0-9a-f]{{16}}{original}")

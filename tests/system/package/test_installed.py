@@ -60,7 +60,8 @@ def wheel(source, tmp_path_factory):
     call(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", dist, source)
     (sdist,) = dist.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
-        archive.extractall(dist, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(dist)
     call(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", dist, dist / f"hpctrain-{__version__}")
     (wheel,) = dist.glob("*.whl")
     return wheel
