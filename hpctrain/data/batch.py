@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Any
 
@@ -28,6 +28,7 @@ class Batch:
         epoch: the pass over the data this batch belongs to, from 0. Dropout is keyed by it and the ids.
         index: the position of the global batch in its epoch, from 0.
         is_array: which values in the nests have samples; each micro-batch gets the others unchanged.
+        is_placeholder: whether the samples are zeros; see `placeholder`.
     """
 
     inputs: Any
@@ -37,6 +38,7 @@ class Batch:
     epoch: int
     index: int
     is_array: IsArray = field(default=has_axes, kw_only=True, repr=False)
+    is_placeholder: bool = field(default=False, kw_only=True, repr=False)
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -48,7 +50,7 @@ class Batch:
             shape = length, *array.shape[1:]
             return array.new_zeros(shape) if hasattr(array, "new_zeros") else np.zeros_like(array, shape=shape)
 
-        return self._map(zeros)
+        return replace(self._map(zeros), is_placeholder=True)
 
     def split(self, parts: int) -> list[Batch]:
         """Divide into `parts` micro-batches of contiguous samples; some may be empty. `global_size` does not change."""

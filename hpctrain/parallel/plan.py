@@ -25,7 +25,7 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, Gra
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
 from hpctrain.parallel.data.weight_partition import WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import StateMemory
+from hpctrain.parallel.memory import StateMemory, is_torch
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
@@ -70,6 +70,7 @@ class Plan:
         verify_every: steps between checks that ranks hold the same weights; 0: never.
         verify_action: what to do if they differ: "stop" or "resync".
         notes: messages for the user, e.g. why ranks do not share memory.
+        has_sync_batch_norm: whether layers normalise with the samples of all replicas; in stages they cannot train.
     """
 
     world: Group
@@ -89,6 +90,7 @@ class Plan:
     verify_action: str = "stop"
     notes: tuple[str, ...] = ()
     parts: Mapping[str, Parts] = field(default_factory=dict)
+    has_sync_batch_norm: bool = False
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -175,7 +177,8 @@ class Plan:
     @property
     def passes_are_collective(self) -> bool:
         """Whether every rank must make every pass, even without samples, because others wait for it during the pass."""
-        return self.weight_sync.passes_are_collective or self.parts_axis == "experts"
+        in_layers = self.parts_axis == "experts" or (self.has_sync_batch_norm and self.execution_mode.together)
+        return self.weight_sync.passes_are_collective or in_layers
 
     @cached_property
     def num_passes(self) -> int:
@@ -276,6 +279,7 @@ class Plan:
             verify_action=verify_action,
             notes=components.notes,
             parts=parts or {},
+            has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
         )
 
     def num_holders(self, parameter: str) -> int:
@@ -332,6 +336,14 @@ class Plan:
         self.execution_mode.close()
         self.messages.close()
         self.close_axes(self.axes, self.world)
+
+
+def _has_sync_batch_norm(model: Any) -> bool:
+    if not is_torch(model):
+        return False
+    import torch
+
+    return any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules())
 
 
 def _check_nodes(mesh: Mesh, nodes: Sequence[int]) -> None:

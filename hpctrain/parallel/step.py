@@ -24,20 +24,26 @@ Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
 class StepPasses:
     """This rank's passes for one global batch. All ranks that step together create one, and make the same call."""
 
-    def __init__(self, model: Chunks, plan: Plan, batch: Batch, num_micro_batches: int | None = None) -> None:
-        """`batch` is this rank's part. Only `evaluate` takes another number of micro-batches than that of the plan."""
+    def __init__(
+        self, model: Chunks, plan: Plan, batch: Batch, num_micro_batches: int | None = None, *, divisor: float = 0.0
+    ) -> None:
+        """`batch` is this rank's part. Only `evaluate` takes another number of micro-batches than that of the plan.
+
+        `divisor`: of the summed loss of the global batch; 0: its number of samples.
+        """
         self._plan, self._names = plan, model.metrics
         if num_micro_batches is None:
             num_micro_batches = plan.accumulation.num_micro_batches
         self._micro_batches = batch.split(num_micro_batches)
         # Gradients are averaged over ranks: with this factor, the mean over ranks is the mean over samples.
-        scale = plan.precision.loss_scale * plan.accumulation.loss_scale / max(batch.global_size, 1)
+        scale = plan.precision.loss_scale * plan.accumulation.loss_scale / (divisor or max(batch.global_size, 1))
         self._executor = Executor(model, plan, self._micro_batches, scale)
 
     def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
         self._executor.run(timed(self._plan.schedule), synchronizer.reduce)
-        synchronizer.skip_passes(sum(not len(batch) for batch in self._micro_batches))
+        num_empty = sum(not len(batch) for batch in self._micro_batches)
+        synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
 
     def evaluate(self) -> None:
         """Compute only the metrics."""

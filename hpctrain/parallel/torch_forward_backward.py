@@ -1,6 +1,6 @@
 """`forward_backward`: one call instead of forward, loss and backward, which works on any mesh.
 
-The user's loss function must return a sum over samples.
+The user's loss function returns the loss of each sample, or their sum.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
+from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.plan import Plan
@@ -25,6 +26,8 @@ from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.parallel.torch_loop_passes import LoopChunks
+from hpctrain.parallel.torch_loss_weights import global_sums
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
 from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
@@ -32,7 +35,9 @@ from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
 _MESSAGE = np.dtype("S500")  # of an exception
 
 
-def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any, targets: Any) -> float:
+def forward_backward(
+    model: torch.nn.Module, loss_fn: LossFunction, inputs: Any, targets: Any, *, weights: torch.Tensor | None = None
+) -> float:
     """Compute the gradients of a batch. Returns its mean loss over the samples of all replicas, on every rank.
 
         optimizer.zero_grad()
@@ -46,34 +51,54 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
 
     Args:
         model: the one returned by `distribute`.
-        loss_fn: returns the sum over samples, e.g. `partial(cross_entropy, reduction="sum")`. To verify this, it is
-            also called with some samples, and with the same samples twice.
+        loss_fn: returns the loss of each sample, (n,), or their sum, e.g. `partial(cross_entropy, reduction="sum")`.
+            It gets each sample once, on the last stage, and there on every rank that has a part of the layers. If it
+            computes the loss with Python numbers that may depend on the samples, the check that it is a sum may need
+            further calls; see docs/howto/own_loop.md.
         inputs: (n, ...), the part of this replica, the same on all its stages; see `replica`. If the batch is divided
             as shown there, dropout in stages is the same on every mesh. For a model with several arguments, pass a
             tuple, or a dict by their names.
         targets: (n, ...), also if `loss_fn` does not use them. For several losses pass a tuple, list or dict, which is
             passed on to `loss_fn`. Both may be nested; values other than tensors are passed on undivided.
+        weights: (n, ...), how much each sample counts, such as the mask of its real tokens. The sum of all losses is
+            then divided by the sum of the weights of all replicas, not by the number of samples; if that is 0, the loss
+            is 0. Losses are not multiplied by them.
 
     All ranks must call this. Raises ModelError for a model that is not distributed, ranks that do not step together,
     stages with different numbers of samples, different numbers of inputs and targets, stages whose gradients have not
-    been used yet or whose last step ended with an exception, and a loss with more than one number. If the loss is not a
+    been used yet or whose last step ended with an exception, and negative weights. If the loss is not a
     sum over samples, every rank raises it, and there are no gradients for a step. If a stage raises any other exception
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
     synchronizer = synchronizer_of(model, "forward_backward()")
+    return run_passes(synchronizer, model, loss_fn, inputs, targets, weights)
+
+
+def run_passes(
+    synchronizer: Synchronizer,
+    model: torch.nn.Module,
+    loss_fn: LossFunction,
+    inputs: Any,
+    targets: Any,
+    weights: torch.Tensor | None = None,
+    *,
+    is_loss: bool = True,
+) -> float:
+    """See `forward_backward`. If `loss_fn` only keeps the outputs, it is not checked, and a rank alone gets all."""
     _check_call(synchronizer, model)
     plan, trains = synchronizer.plan, torch.is_grad_enabled()
     in_stages = plan.placement.num_stages > 1
-    batch, kind = _agree_on_batch(synchronizer, model, inputs, targets)
+    if is_loss and plan.has_sync_batch_norm and plan.num_passes > 1:
+        refuse_training(model, "forward_backward() divides them: omit accumulate_batches=..., or use GroupNorm")
+    batch, kind, divisor = _agree_on_batch(synchronizer, model, inputs, targets, weights)
     chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
-    has_first_sample = len(batch) > 0 and batch.ids[0] == 0 and plan.axes["domain"].rank == 0
-    step = StepPasses(chunks, plan, batch)
+    step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
     plan.messages.begin(kind)
     failure: Exception | None = None
     try:
-        with user_loss.calling(loss_fn, checks=has_first_sample):
+        with user_loss.calling(loss_fn, checks=is_loss):
             if trains:
                 step.compute_gradients(synchronizer)
             else:
@@ -85,20 +110,14 @@ def forward_backward(model: torch.nn.Module, loss_fn: LossFunction, inputs: Any,
             raise
         step.cancel()
         failure = error
-    mismatch = (0.0, 0.0) if plan.axes["tensor"].rank else user_loss.mismatch  # the first rank has found the same
-    mine = np.array([step.sums().metrics["loss"], *mismatch])
+    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal)])
     total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
-    loss, once, twice = total.tolist()
-    if once:
+    loss, num_refusals = total.tolist()
+    if num_refusals:
         if trains:
             synchronizer.drop_step()
-        raise ModelError(
-            f"loss_fn returned {once:.6g} for some samples, and {twice:.6g} when each was used twice: it must "
-            "return the sum over samples, not the mean. Use for example partial(cross_entropy, "
-            'reduction="sum"), applied to the outputs, not to a loss computed by the model; for a penalty on '
-            "weights, call its backward() afterwards"
-        )
-    return float(loss / max(batch.global_size, 1))
+        raise ModelError(next(filter(None, plan.world.comm.gather_objects(user_loss.refusal))))
+    return float(loss / divisor)
 
 
 def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
@@ -127,15 +146,18 @@ def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
         )
 
 
-def _agree_on_batch(synchronizer: Synchronizer, model: torch.nn.Module, inputs: Any, targets: Any) -> tuple[Batch, int]:
-    """This replica's part of the global batch, and the `_kind` of its inputs. All ranks; see `_agree`."""
+def _agree_on_batch(
+    synchronizer: Synchronizer, model: torch.nn.Module, inputs: Any, targets: Any, weights: torch.Tensor | None
+) -> tuple[Batch, int, float]:
+    """This replica's part of the global batch, the `_kind` of its inputs, and the divisor of the loss. All ranks."""
     plan = synchronizer.plan
     lengths = [[len(tensor) if tensor.dim() else 0 for tensor in tensors_in(nest)] for nest in (inputs, targets)]
     num_samples = max(lengths[0], default=0)
     others = (length for length in chain(*lengths) if length != num_samples)
     num_targets = next(others, num_samples if lengths[1] else 0)
     is_late = torch.is_grad_enabled() and _has_averaged(synchronizer, model)
-    global_size, kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
+    kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
+    global_size, divisor = global_sums(plan, num_samples, weights)
     if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         synchronizer.layers.agree(inputs, targets)
     if synchronizer.stage and synchronizer.stage.needs_inputs:
@@ -143,7 +165,7 @@ def _agree_on_batch(synchronizer: Synchronizer, model: torch.nn.Module, inputs: 
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
     epoch = synchronizer.num_steps  # every step has the same ids, and needs other masks of dropout
-    return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind
+    return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind, divisor
 
 
 def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunks:
@@ -151,8 +173,8 @@ def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunk
     loss, layers, stage = Loss(UserLoss()), synchronizer.layers, synchronizer.stage
     model = stage.model if stage else model
     if isinstance(layers, SplitSamples):
-        return TorchChunks(model, layers.chunks, loss, layers.part, stage)
-    return TorchChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
+        return LoopChunks(model, layers.chunks, loss, layers.part, stage)
+    return LoopChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
 
 
 def _sum_of_stages(synchronizer: Synchronizer, mine: np.ndarray, failure: Exception | None) -> np.ndarray:
@@ -207,8 +229,8 @@ def _kind(inputs: Any) -> int:
     return crc32(repr([autocast, *((tensor.shape[1:], tensor.dtype) for tensor in tensors)]).encode())
 
 
-def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: int) -> tuple[int, int]:
-    """Number of samples of all replicas, and a `kind` of inputs that is the same on all stages of this replica.
+def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: int) -> int:
+    """A `kind` of inputs that is the same on all stages of this replica.
 
     All ranks. Raises ModelError if the ranks of one replica have different samples, and if it `is_late` for more.
     """
@@ -232,5 +254,4 @@ def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: 
             "have already been averaged: pass all samples of a step at once, with more micro_batches=..., or "
             "call zero_grad()"
         )
-    global_size = int(plan.axes["data"].all_reduce(np.array([num_samples]), Op.SUM)[0])
-    return global_size // plan.axes["domain"].size, kind
+    return kind

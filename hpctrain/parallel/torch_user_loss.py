@@ -1,119 +1,130 @@
-"""The `loss_fn` of `forward_backward`, with the checks that it returns one number, which is a sum over samples."""
+"""The `loss_fn` of `forward_backward`: it is called once for each sample, and must be a sum over samples.
+
+Each call is recorded. A loss with new operations is tested by replays of the recording, which the user's code does not
+notice. Only if these fail, or cannot be trusted, is `loss_fn` itself called for the test: so a replay refuses nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+import warnings
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from math import isfinite
-from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
 
+from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
+from hpctrain.parallel.torch_additivity import Finding, check_additivity
+from hpctrain.parallel.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 LossFunction = Callable[[Any, Any], torch.Tensor]
-"""From outputs (n, ...) and targets (n, ...) to the sum of the loss over the n samples, a tensor with one number."""
+"""From outputs (n, ...) and targets (n, ...) to the loss of each sample, (n,), or to their sum."""
 
-_ROUNDING = 1e-4  # relative tolerance for a sum; a penalty on weights may be as small
-_ROUNDING_16_BITS = 0.05  # the same for a loss computed in 16 bits
-_KINDS = str, bool, partial, FunctionType, torch.nn.modules.loss._Loss  # of attributes that distinguish loss functions
+_MOST_KNOWN = 256
+_NO_SUM = (
+    "loss_fn returned {}: it must return the loss of each sample, or their sum, not the mean. Use for example "
+    'partial(cross_entropy, reduction="sum"), applied to the outputs, not to a loss computed by the model; for a mean '
+    "over real tokens, return their sum and pass weights=mask; for a penalty on weights, call its backward() "
+    "afterwards. A loss that compares samples, such as a contrastive one, cannot be divided among micro-batches and "
+    "replicas: compute it from model(inputs), and call backward() yourself"
+)
 
 
 class UserLoss:
     """The function of a `Loss` that calls the `loss_fn` of the current step.
 
     Attributes:
-        mismatch: if this step has shown that it returns no sum, the loss of some samples, and of the same samples used
-            twice; otherwise zeros.
+        refusal: the message for all ranks, if this step has shown here that it returns no sum over samples.
     """
 
     def __init__(self) -> None:
-        self.mismatch = 0.0, 0.0
+        self.refusal = ""
         self._function: LossFunction | None = None
-        self._must_check = False
-        self._known_sums: set[Hashable] = set()  # functions that return sums, by their `_identity`
+        self._checks = True
+        self._replayed = BoundedCache[str, bool](_MOST_KNOWN)  # by signature: whether it needs no further test
+        self._called = BoundedCache[Hashable, bool](_MOST_KNOWN)  # tested by calls: whether replays agree with them
 
     @contextmanager
-    def calling(self, function: LossFunction, *, checks: bool) -> Iterator[None]:
-        """Context of a step. `checks`: whether this rank checks for a sum, with its first micro-batch."""
-        self._function, self._must_check, self.mismatch = function, checks, (0.0, 0.0)
+    def calling(self, function: LossFunction, *, checks: bool = True) -> Iterator[None]:
+        """Context of a step. `checks`: False for a function that is known to return a sum."""
+        self._function, self._checks, self.refusal = function, checks, ""
         try:
             yield
         finally:
             self._function = None  # it may hold large tensors
 
     def __call__(self, outputs: Any, targets: Any) -> tuple[torch.Tensor]:
-        """Raises ModelError if the loss is not a single number."""
-        if self._must_check:
-            self._must_check = False
-            self._check(outputs, targets)
-        return (self._compute(outputs, targets),)
+        """Raises ModelError if the loss is not a tensor."""
+        num_samples = len(next(tensors_in(targets)))
+        if self.refusal or not self._checks or not num_samples:
+            return (self._compute(outputs, targets).sum(),)
+        with LossRecorder((outputs, targets), num_samples) as recorder:
+            loss = self._compute(outputs, targets)
+        if loss.numel() != 1 and loss.shape != (num_samples,):
+            self.refusal = (
+                f"loss_fn returned a tensor of shape {tuple(loss.shape)}, but must return the loss of each sample, "
+                f"({num_samples},), or one number, their sum: add the losses of a sample with .flatten(1).sum(1)"
+            )
+        else:
+            self._check((outputs, targets), num_samples, recorder, loss)
+        return (loss.sum() if loss.dim() else loss,)
 
     def _compute(self, outputs: Any, targets: Any) -> torch.Tensor:
         assert self._function is not None
         loss = self._function(outputs, targets)
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            kind = f"tensor of shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
+        if not isinstance(loss, torch.Tensor):
             raise ModelError(
-                f"loss_fn returned a {kind}, but must return a tensor with one number, the sum over samples"
+                f"loss_fn returned a {type(loss).__name__}, but must return a tensor with the loss of each sample, or "
+                "with one number, the sum over samples"
             )
         return loss
 
-    @torch.no_grad()
-    def _check(self, outputs: Any, targets: Any) -> None:
-        """Uses half of the samples, before the graph of the loss exists: so it needs no additional memory."""
-        identity = _identity(self._function)
-        if identity in self._known_sums:
+    def _check(self, arguments: tuple[Any, Any], num_samples: int, recorder: LossRecorder, loss: torch.Tensor) -> None:
+        recording = recorder.recording_of(loss)
+        signature = recording.signature
+        if self._replayed.get(signature):
             return
-        num_samples = len(next(tensors_in(targets)))
-        if not _is_cut_by_samples(outputs, num_samples):
+        # In an evaluation the result itself may be a number that Python has counted.
+        kind = recording.functions, recording.unexplained if loss.requires_grad else ()
+        if self._called.get(kind) is False:
             return
-        half = (num_samples + 1) // 2
-        some = each_tensor((outputs, targets), lambda tensor: tensor[:half] if tensor.dim() else tensor)
-        once = float(self._compute(*some))
-        again = [*range(half), *range(half)]  # an index, because ranks may have the logits of some classes only
-        twice = float(self._compute(*each_tensor(some, lambda tensor: tensor[again] if tensor.dim() else tensor)))
-        if not once or not isfinite(once + twice):  # no conclusion is possible: check again in the next step
+        num_outputs, num_given = (len([*tensors_in(nest)]) for nest in (arguments[0], arguments))
+        half = (num_samples + 1) // 2  # two groups need no more memory than the loss itself
+        test = partial(check_additivity, targets=range(num_outputs, num_given), num_samples=num_samples)
+        found = test(
+            recording.replay,
+            _used(recorder, recording),
+            group_size=min(half, 2) if signature in self._replayed else half,
+        )
+        has_passed = found is not None and not found.mismatch
+        if has_passed and (not recording.unexplained or kind in self._called):
+            assert found
+            self._replayed[signature] = found.is_linear and found.is_conclusive
             return
-        is_rough = any(tensor.is_floating_point() and tensor.itemsize < 4 for tensor in tensors_in(some))
-        if abs(twice - 2 * once) > (_ROUNDING_16_BITS if is_rough else _ROUNDING) * abs(once):
-            self.mismatch = once, twice
-        else:
-            self._known_sums.add(identity)
+        found = test(partial(self._call_again, arguments), recorder.given[:num_given], group_size=half)
+        self._conclude(found, kind, replays_agree=has_passed)
+
+    def _call_again(self, arguments: Any, tensors: Sequence[torch.Tensor], _: int) -> tuple[torch.Tensor, list[Any]]:
+        left = iter(tensors)
+        loss = self._compute(*each_tensor(arguments, lambda _: next(left)))
+        return loss, [loss]
+
+    def _conclude(self, found: Finding | None, kind: Hashable, *, replays_agree: bool) -> None:
+        if found is None:
+            self._called[kind] = False
+            warnings.warn(
+                "forward_backward() cannot check that loss_fn returns a sum over samples, because it raises an "
+                "exception for a part of them: a mean would give wrong losses and gradients",
+                stacklevel=2,
+            )
+        elif found.mismatch:
+            self.refusal = _NO_SUM.format(found.mismatch)
+        elif found.is_conclusive:
+            self._called[kind] = replays_agree
 
 
-def _is_cut_by_samples(outputs: Any, num_samples: int) -> bool:
-    """Whether all outputs of a model are tensors (n, ...), or single numbers, such as its own loss."""
-    shapes = [tensor.shape[:1] for tensor in tensors_in(outputs)]
-    return bool(shapes) and all(shape in ((), (num_samples,)) for shape in shapes)
-
-
-def _identity(function: Any) -> Hashable:
-    """An identifier of a loss function that is the same if it is created again in each step. Keeps only its code alive.
-
-    It consists of its code and of its constants: strings such as "sum", functions, and losses of torch, also inside
-    objects.
-    """
-    found: list[Hashable] = []
-    parts, seen = [function], set[int]()
-    while parts:
-        part = parts.pop()
-        if isinstance(part, partial):
-            parts += [part.func, *part.args, *part.keywords.values()]
-        elif isinstance(part, FunctionType) and id(part) not in seen:  # recursive functions refer to themselves
-            seen.add(id(part))
-            found.append(part.__code__)
-            filled = [cell.cell_contents for cell in part.__closure__ or () if cell != CellType()]
-            parts += [*filled, *(part.__defaults__ or ())]
-        elif isinstance(part, (str, bool)):
-            found.append(part)
-        elif isinstance(part, MethodType):
-            parts += [part.__func__, part.__self__]
-        else:
-            found.append((type(part), getattr(part, "__qualname__", None)))
-            kept = {} if isinstance(part, (type, ModuleType)) else getattr(part, "__dict__", {})
-            parts += [held for held in (*kept.values(), *kept.get("_modules", {}).values()) if isinstance(held, _KINDS)]
-    return tuple(found)
+def _used(recorder: LossRecorder, recording: RecordedLoss) -> list[torch.Tensor | None]:
+    return [tensor if number in recording.used else None for number, tensor in enumerate(recorder.given)]

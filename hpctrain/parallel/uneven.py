@@ -60,6 +60,14 @@ def uneven(model: Any) -> Iterator[None]:
             "a rank without batches does not know which one makes the next step. Make the same number of steps "
             "on all ranks"
         )
+    if synchronizer.plan.has_sync_batch_norm:
+        from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
+
+        refuse_training(
+            model,
+            "in hpctrain.uneven() some ranks make no more passes: omit that context, and keep calling "
+            "hpctrain.forward_backward() on these ranks without samples, inputs[:0], targets[:0]",
+        )
     steps = UnevenSteps(synchronizer)
     before, synchronizer.join_hooks = synchronizer.join_hooks, steps
     try:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
@@ -17,6 +16,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, without_samples
 from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
@@ -147,16 +147,9 @@ class TorchChunks:
         forward_pass.result = loss
         return loss.detach(), *others
 
-    @contextmanager
-    def unobserved(self) -> Iterator[None]:
+    def unobserved(self) -> AbstractContextManager[object]:
         """For the statistics of normalisation layers."""
-        norms = (module for module in self.model.modules() if isinstance(module, _NormBase))
-        buffers = [(buffer.data, buffer.clone()) for module in norms for buffer in module.buffers()]
-        try:
-            yield
-        finally:
-            for now, before in buffers:
-                now.copy_(before)  # through `data`: autograd has kept them too, but does not use them
+        return without_samples(self.model)
 
     def backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True
@@ -170,6 +163,7 @@ class TorchChunks:
         from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 
         if num_passes > 1 or in_halves:
+            refuse_training(self.model, "it is divided into micro-batches: use training.accumulate=1, or GroupNorm")
             self._weight_gradients = WeightGradients(self.model, in_halves)
 
     def _add_in_place(self, may: bool) -> None:

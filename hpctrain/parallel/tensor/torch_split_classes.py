@@ -139,27 +139,31 @@ def cross_entropy(
         targets: int64 class numbers among all classes, (n, ...).
         label_smoothing: fraction of each target that is distributed evenly over all classes, from 0 to 1.
         ignore_index: positions with this target are ignored.
-        reduction: "mean" or "sum", over all other positions.
+        reduction: "mean" or "sum", over all other positions; "none": the loss of each position, 0 for ignored ones.
 
     All ranks that share the layer must call this, and get the same number. Raises ModelError for other shapes and
     targets.
     """
+    if torch._C._is_torch_function_mode_enabled() and not torch.compiler.is_compiling():  # it sees one function
+        named: dict[str, Any] = {"label_smoothing": label_smoothing, "ignore_index": ignore_index}
+        return torch.overrides.handle_torch_function(cross_entropy, (), outputs, targets, reduction=reduction, **named)
     if outputs.shape[:-1] != targets.shape:
         raise ModelError(
             "hpctrain.cross_entropy needs logits (n, ..., classes) and targets (n, ...), but got "
             f"{tuple(outputs.shape)} and {tuple(targets.shape)}"
         )
-    if reduction not in ("mean", "sum"):
-        raise ModelError(f'hpctrain.cross_entropy: reduction="{reduction}" is neither "mean" nor "sum"')
+    if reduction not in ("mean", "sum", "none"):
+        raise ModelError(f'hpctrain.cross_entropy: reduction="{reduction}" is neither "mean" nor "sum" nor "none"')
     if not isinstance(outputs, SplitLogits):
         flat, wanted = outputs.reshape(-1, outputs.shape[-1]), targets.reshape(-1)
         options: dict[str, Any] = {"label_smoothing": label_smoothing, "ignore_index": ignore_index}
-        return torch.nn.functional.cross_entropy(flat, wanted, reduction=reduction, **options)
+        loss = torch.nn.functional.cross_entropy(flat, wanted, reduction=reduction, **options)
+        return loss.view(targets.shape) if reduction == "none" else loss
     classes, logits = outputs.classes, outputs.plain()
     counted = targets != ignore_index
-    if is_transformed():  # under vmap, neither shapes nor the code may depend on values
-        total = _losses(logits, targets * counted, classes, label_smoothing).masked_fill(~counted, 0).sum()
-        return total / counted.sum() if reduction == "mean" else total
+    if is_transformed() or reduction == "none":  # under vmap, neither shapes nor the code may depend on values
+        each = _losses(logits, targets * counted, classes, label_smoothing).masked_fill(~counted, 0)
+        return each if reduction == "none" else each.sum() / counted.sum() if reduction == "mean" else each.sum()
     wanted = targets[counted]
     if len(wanted) and not 0 <= int(wanted.min()) <= int(wanted.max()) < classes.number:
         raise ModelError(

@@ -257,7 +257,7 @@ def test_a_mean_is_refused_by_all_ranks_before_a_step(group: Group, stages: bool
 
 
 @pytest.mark.mpi(min_size=2)
-def test_each_way_to_make_a_loss_function_is_looked_at_once(group: Group) -> None:
+def test_each_way_to_make_a_loss_function_is_checked_without_more_calls(group: Group) -> None:
     model, optimizer = on(group, stages=True)
     calls = []
 
@@ -272,9 +272,8 @@ def test_each_way_to_make_a_loss_function_is_looked_at_once(group: Group) -> Non
         train_once(model, optimizer, make_loss("sum"))
         train_once(model, optimizer, partial(cross_entropy, reduction="sum"))
         train_once(model, optimizer, torch.nn.CrossEntropyLoss(reduction="sum"))
-    # Four micro-batches of 9 samples; before the first of all, half of its three, and these twice.
     is_last = group.rank == group.size - 1
-    assert calls == ([2, 4] + 3 * [3, 2, 2, 2] if is_last else [])
+    assert calls == (3 * [3, 2, 2, 2] if is_last else [])  # four micro-batches of 9 samples
     for mean in (make_loss("mean"), partial(cross_entropy, reduction="mean"), torch.nn.CrossEntropyLoss()):
         with pytest.raises(hpctrain.ModelError, match="used twice"):
             train_once(model, optimizer, mean)

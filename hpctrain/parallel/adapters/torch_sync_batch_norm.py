@@ -1,0 +1,160 @@
+"""`torch.nn.SyncBatchNorm`: batch normalisation with the samples of all replicas, on any device.
+
+Two sums over the ranks give the mean and the variance of each channel, and autograd sums their gradients: 4 all-reduces
+for each layer and step, of one number for each channel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.nn.modules.batchnorm import _NormBase
+
+from hpctrain.collectives.group import Group
+from hpctrain.errors import ModelError
+from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_autograd import eager
+from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.plan import Plan
+
+
+@dataclass
+class _Replicas:
+    """The ranks with which a layer normalises.
+
+    Attributes:
+        group: the axis "data", which includes "domain".
+        per_sample: number of ranks that divide each sample.
+        refusal: why they cannot; empty if they can.
+        has_samples: False during the pass of a placeholder.
+    """
+
+    group: Group
+    per_sample: int
+    refusal: str
+    has_samples: bool = True
+
+    def sum(self, numbers: torch.Tensor) -> torch.Tensor:
+        return self.group.all_reduce(numbers.clone(memory_format=torch.contiguous_format))  # type: ignore[no-any-return]
+
+
+_REPLICAS: WeakKeyDictionary[torch.nn.Module, _Replicas] = WeakKeyDictionary()  # a copy of a layer has none
+
+
+class SyncedLayers:
+    """Makes the SyncBatchNorm layers of a model normalise over the replicas, until `remove`."""
+
+    def __init__(self, model: torch.nn.Module, plan: Plan) -> None:
+        self._classes: dict[torch.nn.Module, type[torch.nn.Module]] = {}
+        group, per_sample = plan.axes["data"], plan.axes["domain"].size
+        for name, layer in _named_layers(model) if plan.has_sync_batch_norm and group.size > per_sample else ():
+            reason = _obstacle(layer, plan)
+            refusal = reason and f'the layer "{name}" (SyncBatchNorm) needs the samples of all replicas, but {reason}'
+            _REPLICAS[layer] = _Replicas(group, per_sample, refusal)
+            self._classes[layer], layer.__class__ = type(layer), _synced_class(type(layer))
+
+    def remove(self) -> None:
+        """Give the layers their own classes again."""
+        for layer, own_class in self._classes.items():
+            layer.__class__ = own_class
+            del _REPLICAS[layer]
+
+
+def _named_layers(model: torch.nn.Module) -> Iterator[tuple[str, torch.nn.SyncBatchNorm]]:
+    return ((name, layer) for name, layer in model.named_modules() if isinstance(layer, torch.nn.SyncBatchNorm))
+
+
+def _obstacle(layer: torch.nn.SyncBatchNorm, plan: Plan) -> str:
+    if layer.process_group is not None:
+        return "it has a process_group: omit that"
+    if not plan.execution_mode.together or plan.num_readers < plan.axes["data"].size:
+        return "with this strategy not all ranks make each pass together: use all_reduce, or GroupNorm"
+    return ""
+
+
+def refuse_training(model: torch.nn.Module, reason: str) -> None:
+    """Raise ModelError with this `reason` and its advice, if a SyncBatchNorm is in training mode."""
+    for name, layer in _named_layers(model):
+        if layer.training:
+            raise ModelError(f'the layer "{name}" (SyncBatchNorm) needs all samples of a step at once, but {reason}')
+
+
+@contextmanager
+def without_samples(model: torch.nn.Module) -> Iterator[None]:
+    """Context for passes of a placeholder, which do not count in the statistics of normalisation layers."""
+    norms = [module for module in model.modules() if isinstance(module, _NormBase)]
+    synced = [_REPLICAS[norm] for norm in norms if norm in _REPLICAS]
+    buffers = [(buffer, buffer.clone()) for norm in norms if norm not in _REPLICAS for buffer in norm.buffers()]
+    for replicas in synced:
+        replicas.has_samples = False
+    try:
+        yield
+    finally:
+        for replicas in synced:
+            replicas.has_samples = True
+        for now, before in buffers:
+            now.data.copy_(before)  # through `data`: autograd has kept them too, but does not use them
+
+
+class SyncBatchNorm(torch.nn.SyncBatchNorm):
+    """The class of such a layer while its model is distributed."""
+
+    @eager
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        """(n, channels, ...); ranks may differ in all sizes but the channels. In training mode all ranks call it."""
+        replicas = _REPLICAS.get(self)
+        if replicas is None or not self.training:
+            return super().forward(input)
+        if replicas.refusal:
+            raise ModelError(replicas.refusal)
+        self._check_input_dim(input)  # type: ignore[no-untyped-call]
+        rows = vars(input).get("_rows")  # see `torch_slabs`: without rows, the ranks of a domain have the same numbers
+        with torch._C.DisableTorchFunction():
+            result = self._normalise(input, replicas, 1 if rows else replicas.per_sample)
+        if rows:
+            vars(result)["_rows"] = rows
+        return result
+
+    def _normalise(self, input: torch.Tensor, replicas: _Replicas, num_copies: int) -> torch.Tensor:
+        x = input.float() if input.itemsize == 2 else input
+        others, shape = [0, *range(2, x.dim())], [-1, *[1] * (x.dim() - 2)]
+        over_ranks, counted = Operator(replicas.sum, replicas.sum), slice(None if replicas.has_samples else 0)
+        own_count = x.new_full((1,), x[counted].numel() // x.shape[1], dtype=torch.float64)
+        sums = apply_operator(over_ranks, torch.cat([x[counted].sum(others).double(), own_count]))
+        count = int(sums[-1].detach())
+        if count == num_copies:
+            raise ModelError(
+                "a SyncBatchNorm got one value for each channel from all ranks together, which has no variance: use "
+                "larger batches, or leave out a last batch of one sample"
+            )
+        mean = (sums[:-1] / max(count, 1)).to(x.dtype)
+        centred = x - mean.view(shape)
+        variance = apply_operator(over_ranks, centred[counted].square().sum(others)) / max(count, 1)
+        if self.track_running_stats:
+            self._follow(mean.detach(), variance.detach(), count // num_copies)
+        scale = (variance + self.eps).rsqrt()
+        result = centred * (scale if self.weight is None else scale * self.weight).view(shape)
+        return (result if self.bias is None else result + self.bias.view(shape)).to(input.dtype)
+
+    def _follow(self, mean: torch.Tensor, variance: torch.Tensor, count: int) -> None:
+        """Update the running statistics as torch does."""
+        assert self.num_batches_tracked is not None
+        self.num_batches_tracked.add_(1)
+        momentum = 1 / int(self.num_batches_tracked) if self.momentum is None else self.momentum
+        for running, value in ((self.running_mean, mean), (self.running_var, variance * (count / max(count - 1, 1)))):
+            if count and running is not None:
+                running.lerp_(value.to(running.dtype), momentum)
+
+
+@cache
+def _synced_class(own: Any) -> Any:
+    """A derived class keeps its `forward`, which calls the one above."""
+    if issubclass(own, SyncBatchNorm):  # of a copy
+        return own
+    return SyncBatchNorm if own is torch.nn.SyncBatchNorm else type(own.__name__, (own, SyncBatchNorm), {})
