@@ -9,9 +9,11 @@ import torch
 from torch.nn import functional
 
 from hpctrain.errors import ModelError
+from hpctrain.nn.torch_attention import additive, attend, attend_by_heads, causal_mask
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.domain.nn_attention import OwnHeads, heads_of_ranks
 from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
+from hpctrain.tracing.torch_pytree import each_tensor
 
 
 def vectors(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
@@ -49,23 +51,19 @@ def attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> torch.Tensor:
-    """Attention: ranks exchange positions for heads, and back; see `nn.domain_attention`. Each has the whole mask."""
+    """Attention: ranks exchange positions for heads, and back; see `nn.domain_attention`. Each has the whole mask.
+
+    Where that is not possible, see `_of_own_queries`.
+    """
     size, heads, width = ranks.axis.size, query.shape[-3] if query.dim() > 3 else 1, query.shape[-1]
-    if dropout_p:
-        raise ModelError(
-            "with domain=..., attention does not support dropout_p: set it to 0, and apply dropout afterwards"
-        )
-    if rows.dim != -2 or rows_of(key) != rows or rows_of(value) != rows or value.shape[-1] != width:
-        raise ModelError(
-            "with domain=..., query, key and value of attention must have the same positions, and the shape "
-            "(samples, heads, positions, width)"
-        )
-    rows.check_apart()
-    if heads < size:
-        raise ModelError(
-            f"{size} ranks exchange positions for attention heads, but there are only {heads} here: use "
-            f"domain={heads} or less, or more heads; with tensor=..., their number must be at least domain x tensor"
-        )
+    _check_queries(rows)
+    if dropout_p or heads < size or rows_of(key) != rows or rows_of(value) != rows or value.shape[-1] != width:
+        if enable_gqa:
+            key, value = (ranks.complete(x).repeat_interleave(heads // x.shape[-3], -3) for x in (key, value))
+        if attn_mask is not None and attn_mask.dtype == torch.bool:
+            attn_mask = additive(~ranks.complete(attn_mask), query)
+        options = {"is_causal": is_causal, "dropout": dropout_p, "need_weights": False, "blocks": {}, "scale": scale}
+        return _of_own_queries(ranks, rows, query, key, value, attn_mask, **options)[0]
     own = OwnHeads.of(ranks.axis, rows.ranges, heads, key.shape[-3])
     given = [its.flatten(0, -4).transpose(1, 2).flatten(2) for its in (query, key, value)]
     whole = apply_operator(own.before, torch.cat(given, -1))
@@ -80,6 +78,49 @@ def attention(
     back = apply_operator(own.after, made.transpose(1, 2).flatten(2))
     back = back.view(len(back), len(ranks.own(rows)), heads, width).transpose(1, 2)
     return ranks.mark(back.reshape(query.shape), rows)
+
+
+def _check_queries(rows: Rows) -> None:
+    rows.check_apart()
+    if rows.dim != -2:
+        raise ModelError(
+            "with domain=..., the query of attention must have the shape (samples, heads, positions, width)"
+        )
+
+
+def _of_own_queries(
+    ranks: RowsMode,
+    rows: Rows,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    mask: torch.Tensor | None,
+    **options: Any,
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """`attend` for the queries of this rank, which gathers all keys and values."""
+    own = ranks.own(rows)
+    key, value = ranks.complete(key), ranks.complete(value)
+    if options["is_causal"]:
+        mask = causal_mask(query, own, key.shape[-2])
+    elif mask is not None and rows_of(mask) != rows:
+        mask = ranks.own_part(rows, ranks.complete(mask))
+    options |= {"is_causal": False, "blocks": {**options["blocks"], -2: (own.start, rows.height)}}
+    made, weights = attend(query, key, value, mask, **options)
+    return ranks.mark(made, rows), None if weights is None else ranks.mark(weights, rows)
+
+
+def attention_with_weights(
+    ranks: RowsMode, func: Any, rows: Rows, *tensors: Any, **options: Any
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """`attend`, with query, key, value and mask."""
+    _check_queries(rows)
+    if options["dropout"] or options["need_weights"]:
+        return _of_own_queries(ranks, rows, *tensors, **options)
+    query, key, value, mask = tensors
+    sdpa = functional.scaled_dot_product_attention
+    return attention(
+        ranks, sdpa, rows, query, key, value, mask, 0.0, options["is_causal"], scale=options["scale"]
+    ), None
 
 
 def multi_head_attention(
@@ -103,33 +144,47 @@ def multi_head_attention(
     key_padding_mask: torch.Tensor | None = None,
     need_weights: bool = True,
     attn_mask: torch.Tensor | None = None,
+    use_separate_proj_weight: bool = False,
+    q_proj_weight: torch.Tensor | None = None,
+    k_proj_weight: torch.Tensor | None = None,
+    v_proj_weight: torch.Tensor | None = None,
+    static_k: torch.Tensor | None = None,
+    static_v: torch.Tensor | None = None,
+    average_attn_weights: bool = True,
     is_causal: bool = False,
-    **others: Any,
-) -> tuple[torch.Tensor, None]:
+) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Attention for inputs (positions, samples, width), as `torch.nn.MultiheadAttention` calls it."""
-    is_usual = in_proj_weight is not None and bias_k is None and not add_zero_attn
-    if need_weights or key_padding_mask is not None or not is_usual or (attn_mask is not None and not is_causal):
-        raise ModelError(
-            "with domain=..., MultiheadAttention needs need_weights=False, and supports no mask except the "
-            "causal one: call it with is_causal=True and an attn_mask, which is then ignored"
+    if static_k is not None or static_v is not None or query.dim() != 3:
+        raise ModelError("with domain=..., attention needs a dim for samples, and supports no static_k or static_v")
+    if bias_k is not None or add_zero_attn:  # they have more positions than the queries
+        key, value = ranks.complete(key), ranks.complete(value)
+    key_padding_mask, attn_mask = each_tensor((key_padding_mask, attn_mask), ranks.complete)
+    matrices: Any = (q_proj_weight, k_proj_weight, v_proj_weight) if in_proj_weight is None else in_proj_weight.chunk(3)
+    biases: Any = (None, None, None) if in_proj_bias is None else in_proj_bias.chunk(3)
+    with ranks:  # torch calls a handler outside its mode
+        q, k, v = map(functional.linear, (query, key, value), matrices, biases)
+        made, weights = attend_by_heads(
+            (q, k, v),
+            range(num_heads),
+            num_heads,
+            bias_k=bias_k,
+            bias_v=bias_v,
+            add_zero_attn=add_zero_attn,
+            dropout=dropout_p if training else 0.0,
+            key_padding_mask=key_padding_mask,
+            need_weights=need_weights,
+            attn_mask=attn_mask,
+            is_causal=is_causal,
         )
-    assert in_proj_weight is not None
-    biases = in_proj_bias.chunk(3) if in_proj_bias is not None else (None, None, None)
-    heads: list[torch.Tensor] = []
-    for x, weight, bias in zip((query, key, value), in_proj_weight.chunk(3), biases, strict=True):
-        its = functional.linear(x, weight, bias)
-        its = its.view(*its.shape[:2], num_heads, its.shape[2] // num_heads).permute(1, 2, 0, 3)
-        heads.append(ranks.mark(its, Rows(rows.ranges)))
-    sdpa, (q, k, v) = functional.scaled_dot_product_attention, heads
-    made = attention(ranks, sdpa, Rows(rows.ranges), q, k, v, None, dropout_p if training else 0.0, is_causal)
-    result = functional.linear(made.permute(2, 0, 1, 3).flatten(2), out_proj_weight, out_proj_bias)
-    return ranks.mark(result, rows), None
+        weights = weights.mean(1) if weights is not None and average_attn_weights else weights
+        return functional.linear(made, out_proj_weight, out_proj_bias), weights
 
 
 OF_SEQUENCES: Mapping[Any, Handler] = {
     **dict.fromkeys([functional.embedding, functional.one_hot, torch.view_as_real], vectors),
     torch.view_as_complex: as_complex,
     functional.scaled_dot_product_attention: attention,
+    attend: attention_with_weights,
     functional.multi_head_attention_forward: multi_head_attention,
     **dict.fromkeys([torch.cumsum, torch.Tensor.cumsum], cumsum),
 }

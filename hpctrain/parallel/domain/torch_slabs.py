@@ -28,14 +28,17 @@ from itertools import pairwise
 from typing import Any
 
 import torch
+from torch._C._functorch import get_unwrapped, is_batchedtensor, maybe_get_bdim
+from torch._C._functorch import is_functorch_wrapped_tensor as is_wrapped
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _OF_ELEMENTS = {
     *("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "remainder", "pow", "maximum", "minimum", "lerp"),
@@ -138,15 +141,20 @@ class RowsMode(TorchFunctionMode):
     def mark(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """The same tensor, marked as having these rows."""
         x._rows = rows  # type: ignore[attr-defined]
+        if is_wrapped(x):  # a transform returns the tensor inside
+            self.mark(_inside_transform(x, rows), rows)
         return x
 
     def own(self, rows: Rows) -> range:
         """The rows of this rank."""
         return rows.ranges[self.axis.rank]
 
+    @eager
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Called by torch instead of `func`."""
         kwargs = kwargs or {}
+        if func is torch.autograd.grad:
+            return self._differentiate(*args, **kwargs)
         found = [its for tensor in tensors_in((args, kwargs)) if (its := rows_of(tensor))]
         if not found:
             return func(*args, **kwargs)
@@ -175,6 +183,28 @@ class RowsMode(TorchFunctionMode):
         if of_elements:
             args = each_tensor(args, partial(self.own_part, rows))
         return self.keep(func(*args, **kwargs), rows)
+
+    def _differentiate(
+        self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor], grad_outputs: Any = None, **options: Any
+    ) -> tuple[torch.Tensor | None, ...]:
+        """`torch.autograd.grad` inside the module, as for forces.
+
+        The gradient of a whole tensor is the sum of those on all ranks: so each begins with its share, and adds up.
+        """
+        given = grad_outputs if isinstance(grad_outputs, Sequence) else [grad_outputs] * len(outputs)
+        begun = []
+        for output, gradient in zip(outputs, given, strict=True):
+            rows = rows_of(output)
+            if gradient is None and output.numel() == 1:
+                gradient = torch.ones_like(output)
+            if gradient is not None:
+                gradient = self.own_part(rows, gradient) if rows else self.complete(gradient) / self.axis.size
+            begun.append(gradient)
+        found = torch.autograd.grad(outputs, inputs, begun, **options)
+        return tuple(
+            None if gradient is None else self.mark(gradient, rows) if rows else self.add_up(gradient)
+            for gradient, rows in zip(found, map(rows_of, inputs), strict=True)
+        )
 
     def own_part(self, rows: Rows, other: torch.Tensor) -> torch.Tensor:
         """This rank's part of a tensor as high as complete images, such as vectors of positions."""
@@ -250,7 +280,18 @@ class RowsMode(TorchFunctionMode):
 
 def rows_of(x: Any) -> Rows | None:
     """Which rows of images it has, if it does."""
-    return getattr(x, "_rows", None)
+    rows: Rows | None = getattr(x, "_rows", None)
+    if rows is None and is_tensor(x) and is_wrapped(x) and (rows := rows_of(get_unwrapped(x))):
+        _inside_transform(x, rows)
+    return rows
+
+
+def _inside_transform(x: torch.Tensor, rows: Rows) -> torch.Tensor:
+    """The tensor that a transform of `torch.func` has wrapped. Raises ModelError if its rows are in another dim."""
+    inside = get_unwrapped(x)
+    if is_batchedtensor(x) and maybe_get_bdim(x) - inside.dim() >= rows.dim:
+        raise ModelError("with domain=..., vmap must map over a dim before the rows, such as that of the samples")
+    return inside
 
 
 def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:

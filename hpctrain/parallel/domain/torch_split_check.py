@@ -23,12 +23,12 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
-from hpctrain.parallel.domain.torch_slabs import Rows, rows_of
+from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.domain.torch_split_samples import RowLayout, SplitSamples
 from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.tracing.torch_deferred_init import standing_in
-from hpctrain.tracing.torch_pytree import call_with, tensors_in
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (
     RecordedPass,
     condensed,
@@ -126,8 +126,7 @@ def _find_grain(first_of_two: SplitSamples, inputs: Any, passes: list[RecordedPa
                 f"elsewhere {why}: use larger ones"
             )
         mode, rows = first_of_two.mode(), Rows((range(border), range(border, height)), layout.dim)
-        with torch.no_grad():
-            seen = record_pass(model, _refusing(partial(first_of_two.compute_rows, mode, rows, inputs)))
+        seen = record_pass(model, _refusing(partial(_without_backward, first_of_two, mode, rows, inputs)))
         passes.append(seen)
         if not seen.error:
             return grain
@@ -135,6 +134,11 @@ def _find_grain(first_of_two: SplitSamples, inputs: Any, passes: list[RecordedPa
         if not mode.uneven:
             raise ModelError(why) from seen.error
         grain *= min(mode.uneven)
+
+
+def _without_backward(split: SplitSamples, mode: RowsMode, rows: Rows, inputs: Any) -> Any:
+    """Not in `no_grad`: the module may compute derivatives itself."""
+    return each_tensor(split.compute_rows(mode, rows, inputs), torch.Tensor.detach)
 
 
 def _layer_dims(model: torch.nn.Module, seen: RecordedPass) -> dict[str, set[int | None]]:

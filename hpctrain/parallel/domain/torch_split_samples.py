@@ -24,6 +24,8 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import DomainPart, slabs
 from hpctrain.nn.domain_axis import DomainAxis
+from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_layers import to_samples
@@ -181,11 +183,22 @@ class SplitSamples:
         numbers, own = count(), mode.own(of_ranks)
 
         def take(whole: torch.Tensor) -> torch.Tensor:
+            if whole.requires_grad:
+                whole = apply_operator(Operator(backward=self._complete_gradient), whole)
             if next(numbers) not in self.layout.which:
                 return whole
             return mode.mark(whole.narrow(self.layout.dim, own.start, len(own)).contiguous(), of_ranks)
 
         return each_tensor(inputs, take)
+
+    def _complete_gradient(self, gradient: torch.Tensor) -> torch.Tensor:
+        """That of a whole input: as for the weights, the mean over the ranks."""
+        if not torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]  # in `autograd.grad`
+            raise ModelError(
+                "with domain=..., loss_fn gets the outputs of only some samples, so it cannot differentiate them by "
+                "the inputs: call torch.autograd.grad in the forward() of the model, and return the derivative"
+            )
+        return self.axis.sum(gradient.clone(memory_format=torch.contiguous_format)) / self.axis.size  # type: ignore[no-any-return]
 
     def _own_samples(self, outputs: Any, num_samples: int) -> Any:
         """Exchange the rows of outputs for samples."""
