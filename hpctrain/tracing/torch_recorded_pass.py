@@ -10,6 +10,7 @@ from math import floor, log2, sqrt
 from typing import Any
 
 import torch
+from torch.autograd import forward_ad
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.arrays.library import library_of
@@ -39,6 +40,7 @@ class RecordedPass:
         input_gradients: of the tensors that were asked for; None if the outputs do not depend on one.
         buffers: by name, after the pass.
         drawing: names of layers that use random numbers themselves, such as dropout inside a function.
+        has_forward_mode: whether a layer is called under forward-mode differentiation, such as `torch.func.jvp`.
         error: raised by a layer.
     """
 
@@ -49,6 +51,7 @@ class RecordedPass:
     input_gradients: Sequence[torch.Tensor | None] = ()
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
     drawing: set[str] = field(default_factory=set)
+    has_forward_mode: bool = False
     error: Exception | None = None
 
 
@@ -81,6 +84,7 @@ def record_pass(
 
     def begin(name: str, _: Any, args: Any, kwargs: Any) -> None:
         look_for_draws()
+        seen.has_forward_mode |= forward_ad._current_level >= 0
         running.append(len(seen.calls))
         seen.calls.append(LayerCall(name, first_tensor((args, kwargs))))
 

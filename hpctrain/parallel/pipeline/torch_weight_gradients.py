@@ -98,9 +98,11 @@ class WeightGradients:
 
     def _forward(self, layer: Any, input: torch.Tensor) -> torch.Tensor:
         """Same as the layer, but autograd keeps other data."""
-        is_plain = layer.weight.is_leaf and not torch.is_autocast_enabled(input.device.type) and not is_transformed()
+        weight, bias = layer.weight, getattr(layer, "bias", None)
+        are_leaves = weight.is_leaf and (bias is None or bias.is_leaf)
+        is_plain = are_leaves and not torch.is_autocast_enabled(input.device.type) and not is_transformed()
         if torch.is_grad_enabled() and is_plain and not rows_of(input):  # the formulas know no neighbouring rows
-            return _Call.apply(self, layer, input, layer.weight, getattr(layer, "bias", None))  # type: ignore[no-any-return,no-untyped-call]
+            return _Call.apply(self, layer, input, weight, bias)  # type: ignore[no-any-return,no-untyped-call]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
 
     def backward_input(self, result: torch.Tensor, inputs: torch.Tensor | None) -> WeightHalf:

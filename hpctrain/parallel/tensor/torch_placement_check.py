@@ -163,7 +163,8 @@ def _compute(
             own, inputs, derived, activations, directions=of_rank, keep=lambda _, gradient: condensed(gradient)
         )
 
-    return [*zip(placed, ranks.run(compute), strict=True)]
+    run = ranks.run_in_forward_mode if whole.has_forward_mode else ranks.run
+    return [*zip(placed, run(compute), strict=True)]
 
 
 def _of_rank(whole: torch.Tensor, axis: TensorAxis) -> torch.Tensor:

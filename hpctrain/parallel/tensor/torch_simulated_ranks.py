@@ -84,6 +84,21 @@ class SimulatedRanks:
             raise error
         return [results[rank] for rank in range(len(self.axes))]
 
+    def run_in_forward_mode(self, work: Callable[[int], T]) -> list[T]:
+        """`run`, for work that calls `torch.func.jvp`.
+
+        All threads share its state, which the outermost call removes when it ends: so this thread makes that call.
+        """
+        results: list[T] = []
+
+        def outermost(x: torch.Tensor) -> torch.Tensor:
+            with torch._C._DisableFuncTorch():
+                results.extend(self.run(work))
+            return x
+
+        torch.func.jvp(outermost, (torch.zeros(()),), (torch.zeros(()),))
+        return results
+
     def _sum(self, rank: int, own: torch.Tensor) -> torch.Tensor:
         """Sum over all ranks, in rank order."""
         random, self._given[rank] = self._random(), own.detach().clone(memory_format=torch.contiguous_format)
