@@ -82,6 +82,10 @@ class Calls:
         self._group = recorder.label(world_ranks)
         self.number = 0
         self._setup_number = 0
+        self._setup_group = f"{self._group} (set-up)"
+        if len(world_ranks) > 1:
+            recorder.counters[self._group] = lambda: self.number
+            recorder.counters[self._setup_group] = lambda: self._setup_number
         # The texts are stored with their code object: while it exists, no other object can have the identity in the
         # key.
         self._words: BoundedCache[Key, tuple[bytes, CodeType]] = BoundedCache(_MOST_WORDS)
@@ -152,7 +156,7 @@ class Calls:
         It has a separate counter, and its time is not counted as communication.
         """
         number = self._setup_number = self._setup_number + 1
-        words = self.words(name, "", sys._getframe(2), group=f"{self._group} (set-up)")
+        words = self.words(name, "", sys._getframe(2), group=self._setup_group)
         return self._begin(number, 0, NOBODY, words, self._not_counted)
 
     def wait(self, name: str, payload: Payload, number: int, peer: int) -> Call:
@@ -163,6 +167,8 @@ class Calls:
     def close(self) -> None:
         """Release the communicator of the checks, and refuse further collectives and messages. All ranks."""
         self._begin_operation = _refuse
+        for label in (self._group, self._setup_group):
+            self.recorder.counters.pop(label, None)
         if self._check_comm is not None:
             self._check_comm.close()
 

@@ -12,7 +12,7 @@ import os
 import socket
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from hpctrain.comm.flight_log import (
@@ -86,6 +86,8 @@ class FlightRecorder:
         path: the file that it writes to, if any.
         delayed_until: the time, see `now`, until which this rank may have to wait for its data.
         failure: an exception that this rank had in a pass, until it has met the other ranks of that pass again.
+        counters: for each open group, by its label, a function for the number of collectives that this rank has begun.
+        divides_model: whether this rank computes passes of a user's loop together with others.
     """
 
     def __init__(self, rank: int, size: int) -> None:
@@ -94,6 +96,8 @@ class FlightRecorder:
         self.path: Path | None = None
         self.delayed_until = 0.0
         self.failure = ""
+        self.counters: dict[str, Callable[[], int]] = {}
+        self.divides_model = False
         self._groups: Counter[tuple[int, ...]] = Counter()
         self._count = 0
         self._calls = [Call(place) for place in range(NUM_RECORDS)]
@@ -127,6 +131,11 @@ class FlightRecorder:
         ranks = tuple(sorted(members))
         self._groups[ranks] += 1
         return label(ranks, self._groups[ranks])
+
+    def num_calls(self, most: int) -> dict[str, int]:
+        """The `counters` of the first group and the newest ones, if this rank `divides_model`. Any thread."""
+        counters = [*self.counters.items()] if self.divides_model else []
+        return {label: count() for label, count in (*counters[:2], *counters[2:][2 - most :])}
 
     def now(self) -> float:
         """Seconds since 1970 by the clock of the records, which never jumps while the process runs."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import sys
 import threading
-from collections.abc import Sequence
-from dataclasses import astuple, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from hpctrain.comm.call_site import place, stack, user_frame
-from hpctrain.comm.flight_log import OPEN, FlightLog, Record
+from hpctrain.comm.flight_log import OPEN, FlightLog, Record, is_cut
 
 if TYPE_CHECKING:
     from hpctrain.comm.flight_recorder import FlightRecorder
@@ -19,6 +19,7 @@ NUM_BYTES = 2048
 """Size of the message: small enough that MPI libraries send it immediately, without asking the receiver."""
 
 _LONG_SECONDS = 2.0
+_MOST_GROUPS = 16
 _MOST_CALLS = 3  # maximum number of calls of each kind in a message
 
 
@@ -35,6 +36,8 @@ class RankStatus:
         stack: of its main thread, outermost first; empty: unknown.
         ended: whether its program has ended.
         delayed_until: the time until which it may have to wait for its data.
+        failure: see `FlightRecorder`.
+        num_calls: number of collectives that it has begun, by group; only of a rank that divides the model of a loop.
     """
 
     rank: int
@@ -45,6 +48,8 @@ class RankStatus:
     stack: Sequence[str] = ()
     ended: bool = False
     delayed_until: float = 0.0
+    failure: str = ""
+    num_calls: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def is_urgent(self) -> bool:
@@ -68,6 +73,7 @@ class RankStatus:
         frame = sys._current_frames()[threading.main_thread().ident or 0]
         status = cls.of_log(recorder.log(), recorder.now())
         status = replace(status, place=place(user_frame(frame)), stack=stack(frame))
+        status = replace(status, failure=recorder.failure, num_calls=recorder.num_calls(_MOST_GROUPS))
         return replace(status, ended=ended, delayed_until=recorder.delayed_until)
 
     def encode(self) -> bytes:
@@ -76,6 +82,8 @@ class RankStatus:
         while len(text := json.dumps(astuple(shortened)).encode()) > NUM_BYTES:
             if shortened.stack:
                 shortened = replace(shortened, stack=shortened.stack[1:])
+            elif shortened.num_calls or shortened.failure:
+                shortened = replace(shortened, num_calls={}, failure="")
             else:
                 shortened = replace(shortened, inside=shortened.inside[:1], last=shortened.last[:-1])
         return text.ljust(NUM_BYTES)
@@ -85,6 +93,10 @@ class RankStatus:
         """The inverse of `encode`."""
         rank, moment, inside, last, *rest = json.loads(message)
         return cls(rank, moment, [Record(*fields) for fields in inside], [Record(*fields) for fields in last], *rest)
+
+    def has_not_begun(self, call: Record) -> bool:
+        """Whether it is known that this rank belongs to the group of a collective, and has not called it."""
+        return not is_cut(call.group) and self.num_calls.get(call.group, call.number) < call.number
 
     def last_of(self, group: str) -> Record | None:
         """Its last collective of that group; None: unknown."""

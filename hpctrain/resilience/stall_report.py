@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from hpctrain.comm.flight_log import NO_BATCH, Record, in_group, is_cut
-from hpctrain.comm.rank_ranges import named
+from hpctrain.comm.rank_ranges import listed_by_rank, named
 from hpctrain.resilience.rank_status import RankStatus
 
 
@@ -75,6 +75,30 @@ class RanksView:
                     f"Rank {waiting.rank} is in {call.what} instead: all ranks must make the same call, and either all "
                     "or none its asynchronous form"
                 )
+        return self._circle()
+
+    def _circle(self) -> tuple[WaitingRank, str] | None:
+        """Two ranks that divide a model and wait for each other, in different groups or for a message."""
+        waiting = [one for one in self.waiting() if self.statuses[one.rank].num_calls and not one.call.is_training]
+        by_call = defaultdict(list)
+        for one in waiting:
+            by_call[one.call.collective].append(one)
+        failed = [rank for rank, status in self.statuses.items() if status.failure]
+        for first in waiting:
+            if "recv" in first.call.name:
+                for rank in (rank for rank in failed if rank in self.ended and in_group(rank, first.call.group)):
+                    return first, f"Rank {rank} has ended before its message"
+            own = self.statuses[first.rank]
+            for calls in (calls for calls in by_call.values() if own.has_not_begun(calls[0].call)):
+                for second in calls:
+                    other = self.statuses[second.rank]
+                    is_sender = "recv" in first.call.name and other.failure and in_group(second.rank, first.call.group)
+                    if other.has_not_begun(first.call) or is_sender:
+                        return min(first, second, key=lambda one: one.seconds), (
+                            f"Rank {first.rank} is in {first.call.words}, and rank {second.rank} in "
+                            f"{second.call.words}: they wait for each other. All ranks that divide a model must "
+                            "compute the same, also with its weights and hooked activations"
+                        )
         return None
 
     def waiting_for_nobody(self) -> list[int]:
@@ -102,7 +126,15 @@ def headline(view: RanksView, longest: WaitingRank) -> str:
     elif others := view.waiting_for_nobody():  # for a message, the cause may be a rank at the end of a chain of waits
         cause = f", and {named(others)} {'waits' if len(others) == 1 else 'wait'} for nobody"
     words = f"rank {longest.rank} has waited for {longest.seconds:.0f} s in {longest.call.words}{cause}"
-    return ". ".join(filter(None, [words, _uneven(view)]))
+    return ". ".join(filter(None, [words, _failures(view) or _uneven(view)]))
+
+
+def _failures(view: RanksView) -> str:
+    """Exceptions that only some ranks of a divided model have had, and caught."""
+    failed = [(rank, status.failure) for rank, status in sorted(view.statuses.items()) if status.failure]
+    if not failed or len(failed) == len(view.ages):
+        return ""
+    return f"The loop has continued after an exception that not all ranks had: {listed_by_rank(failed)}"
 
 
 def _uneven(view: RanksView) -> str:
