@@ -6,6 +6,7 @@ The record goes into the flight recorder, from which the stall watch reports ran
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import wraps
 from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
@@ -29,8 +30,15 @@ class StepHooks:
     If the step of a subclass calls that of its base class, torch runs all hooks for both. Here only the first counts.
     """
 
-    def __init__(self, optimizer: Any, before: Callable[[], None], after: Callable[[bool], None]) -> None:
-        """`after` is called with whether the step has raised an exception."""
+    def __init__(
+        self,
+        optimizer: Any,
+        before: Callable[[], None],
+        after: Callable[[bool], None],
+        around: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """`after` is called with whether the step has raised an exception. Both and the step run in `around()`."""
+        self._around, self._entered = around, ExitStack()
         self._optimizer = optimizer
         self._before = before
         self._after = after
@@ -54,6 +62,8 @@ class StepHooks:
                     self._depth = 0
                     self._after(True)
                 raise
+            finally:
+                self._entered.close()
 
         self._step = optimizer.step = MethodType(step_to_its_end, optimizer)
 
@@ -65,6 +75,7 @@ class StepHooks:
                 "closure"
             )
         if not self._depth:
+            self._entered.enter_context(self._around())
             self._before()
         self._depth += 1
 
@@ -72,6 +83,7 @@ class StepHooks:
         self._depth -= 1
         if not self._depth:
             self._after(False)
+            self._entered.close()
 
     def remove(self) -> None:
         """Remove the hooks; wrappers that others have added to the step since then remain."""

@@ -11,7 +11,7 @@ its rows to the rank that has the same ones in the next stage.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, count, pairwise
@@ -28,6 +28,7 @@ from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
+from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.torch_same_samples import agree_on
@@ -135,8 +136,12 @@ class SplitSamples:
         """As `compute`, with these `rows` of the inputs."""
         own = self._own_rows(mode, inputs, rows)
         with self._calls(), mode:
-            outputs = call_with(self.model, own)
+            outputs = self._with_hooks(mode, partial(call_with, self.model, own))
         return self._own_samples(outputs, len(next(tensors_in(inputs))))
+
+    def _with_hooks(self, mode: RowsMode, forward: Callable[[], Any]) -> Any:
+        """In the user's own loop, hooks get whole images."""
+        return compute_hooked(self.model, self._groups[0], mode, forward) if self._hook else forward()
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""
@@ -167,7 +172,7 @@ class SplitSamples:
         if not is_first and getattr(chunk, "inputs", None) is not None:  # it runs the `forward` of the whole module
             chunk.inputs = self._own_rows(mode, chunk.inputs)
         with mode:
-            outputs = chunk(x)
+            outputs = self._with_hooks(mode, partial(chunk, x))
         return self._own_samples(outputs, num_samples) if is_last else outputs
 
     def _rows_of_ranks(self, num_own: int, dim: int) -> Rows:
@@ -224,6 +229,7 @@ class SplitSamples:
     def take_over(self) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
         self._hook = self.model.register_forward_pre_hook(self._refuse_call)
+        self._groups[0].calls.recorder.divides_model = True
 
     def _refuse_call(self, *_: Any) -> None:
         if torch.is_grad_enabled() and not self._may_call:
@@ -240,6 +246,10 @@ class SplitSamples:
             yield
         finally:
             self._may_call = before
+
+    def stepping(self, action: str) -> AbstractContextManager[None]:
+        """See `SplitLayers`."""
+        return self.layers.stepping(action) if self.layers else nullcontext()
 
     @contextmanager
     def whole(self) -> Iterator[None]:

@@ -7,7 +7,7 @@ computing anything.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -154,6 +154,10 @@ class PlacedLayers:
         """Restore the whole model. All ranks of the axis."""
         self._disarrange()
         self._change(optimizers, self._gather)
+
+    def stepping(self, action: str) -> AbstractContextManager[None]:
+        """Parameters of `hpctrain.nn` are always the parts of this rank."""
+        return nullcontext()
 
     @contextmanager
     def whole(self) -> Iterator[None]:

@@ -7,7 +7,7 @@ loop, its optimizers and the code of the module still work, and the change can b
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -23,6 +23,7 @@ from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.in_step import require_in_step
 from hpctrain.parallel.tensor.placements import (
     Column,
     Divided,
@@ -103,6 +104,7 @@ class PlacedLayers:
         self._undo: list[Callable[[], object]] = []
         self._found = PlacementFindings()
         self._chunks: Sequence[torch.nn.Module] | None = None  # of the stage; None before `take_over`
+        self._whole: WholeModule | None = None
         self._dropouts: dict[str, Cuts] = {}
         self._partial: list[torch.nn.Parameter] = []  # parameters of which each rank computes a part of the gradient
         for name, placement in self.placements.items():
@@ -278,13 +280,21 @@ class PlacedLayers:
         summed = [name.rpartition(".")[0] for name in self._found.partial]
         placed = [name for name in (*self.placements, *self._dropouts, *summed) if name in self._layers]
         readers = [name for name in self._found.readers if name in self._layers]
-        whole = WholeModule(
+        whole = self._whole = WholeModule(
             self._layers, self.parts, placed, counted, readers, self._found.layouts, self.axis, self._group
         )
-        self._undo.append(whole.remove)
+        self._undo += [whole.remove, partial(setattr, self, "_whole", None)]
         for chunk in chunks:
             vars(chunk)["_call_impl"] = partial(whole.compute, chunk._call_impl)
             self._undo.append(partial(delattr, chunk, "_call_impl"))
+
+    @contextmanager
+    def stepping(self, action: str) -> Iterator[None]:
+        """See `SplitLayers`."""
+        if self._whole:
+            require_in_step(self._group, action)
+        with self._whole.plain_weights() if self._whole else nullcontext():
+            yield
 
     def restore(self, optimizers: Sequence[torch.optim.Optimizer] = ()) -> None:
         """Restore the whole module. All ranks of the axis."""

@@ -161,6 +161,7 @@ class WholeModule:
             axis, group: the ranks.
         """
         self.axis, self.group = axis, group
+        group.calls.recorder.divides_model = True
         self.is_inside = False  # whether the module's own code is running
         self.shown = ShownTensors()
         self._is_in_pass = False
@@ -205,6 +206,17 @@ class WholeModule:
             hook.remove()
         for tensor in self._marked:
             SplitTensor.unmark_weight(tensor)
+
+    @contextmanager
+    def plain_weights(self) -> Iterator[None]:
+        """Context in which the weights are plain, also for the compiler. Unlike in `plain()`, other parts are not."""
+        for tensor in self._marked:
+            SplitTensor.unmark(tensor)
+        try:
+            yield
+        finally:
+            for tensor in self._marked:
+                SplitTensor.mark(tensor)
 
     @eager
     def is_called_by_own_code(self) -> bool:

@@ -1,0 +1,145 @@
+"""Shows the user's hooks whole images, while each rank of the domain axis computes some rows of them.
+
+Every rank runs a hook with all rows of all samples, but its loss is that of some samples. So what a hook computes may
+go on in the model, or be logged; in the loss it would count once for each rank, and is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+
+from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
+from hpctrain.errors import ModelError
+from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_autograd import eager
+from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.in_step import require_in_step
+from hpctrain.parallel.torch_part import TensorPart, name_of, plain
+from hpctrain.parallel.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
+from hpctrain.tracing.torch_pytree import tensors_in
+
+_IN_LOSS = (
+    "with domain=..., the loss uses an activation that a hook has kept, but each rank has it for all samples, and "
+    "computes the loss of some: return it from the model as a further output, (samples, ...), which loss_fn then gets "
+    "for its own samples. To log it, use detach()"
+)
+
+
+def compute_hooked(model: torch.nn.Module, group: Group, mode: RowsMode, forward: Callable[[], Any]) -> Any:
+    """The result of a `forward` pass of `model` in `mode`. All ranks of the domain axis, which are `group`."""
+    modules = [*model.named_modules()]
+    hooked = [has_hooks(module) for _, module in modules]
+    if not require_in_step(group, "a forward pass of the model", any(hooked)):
+        return forward()
+    hooked = group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()  # a logger's are on one rank
+    this = _Pass(mode, ShownTensors())
+    calls = [_RowsCall(*named, this) for named, is_hooked in zip(modules, hooked, strict=True) if is_hooked]
+    try:
+        outputs = forward()
+        this.shown.end_pass()
+    finally:
+        this.is_running = False
+        for call in calls:
+            call.remove()
+    for output in tensors_in(outputs):
+        HookedActivation.unmark(output, "_pass")
+    return outputs
+
+
+@dataclass
+class _Pass:
+    mode: RowsMode
+    shown: ShownTensors
+    is_running: bool = True
+
+
+class HookedActivation(TensorPart):
+    """An activation with a graph that a hook has got, or something computed from it. It has all its values."""
+
+    precedence = -1  # it is computed as an ordinary tensor, so other kinds come first
+    _pass: _Pass
+
+    @eager
+    def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Any function."""
+        with plain():
+            if name_of(func) in ("__deepcopy__", "__reduce_ex__"):
+                return func(self.detach(), *args[1:])
+            results = func(*args, **kwargs)
+            for result in tensors_in(results):
+                if result.grad_fn is not None and not isinstance(result, TensorPart):
+                    self.mark(result, _pass=self._pass)
+                    if not self._pass.is_running:
+                        result.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
+        return results
+
+    def __repr__(self, **_: Any) -> str:  # type: ignore[override]
+        """With its values."""
+        return repr(self.detach())
+
+
+def _refuse_gradient(_: torch.Tensor) -> NoReturn:
+    raise ModelError(_IN_LOSS)
+
+
+@dataclass(frozen=True)
+class _AllRows:
+    """Gradients are terms of a sum over ranks, of a loss scaled by their number: their mean is that of one process."""
+
+    this: _Pass
+    rows: Rows | None
+    label: str
+
+    def whole(self, own: torch.Tensor) -> torch.Tensor:
+        with torch._C.DisableTorchFunction():
+            whole = self.this.mode.whole(own, self.rows).clone() if self.rows else own.clone()
+            if whole.requires_grad:
+                HookedActivation.mark(whole, _pass=self.this)
+        return whole
+
+    def own(self, whole: torch.Tensor) -> torch.Tensor:
+        mode, rows = self.this.mode, self.rows
+        if rows and (whole.dim() < -rows.dim or whole.shape[rows.dim] != rows.merged * rows.height):
+            raise ModelError(
+                f"with domain=..., a hook must not change the number of rows or positions of {self.label}, dim "
+                f"{rows.dim} of {tuple(whole.shape)}: do that in a layer"
+            )
+        with torch._C.DisableTorchFunction():
+            whole = apply_operator(Operator(backward=self._mean), whole)
+            return mode.mark(mode.own_part(rows, whole).clone(), rows) if rows else whole.clone()
+
+    def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
+        axis = self.this.mode.axis
+        return axis.sum(gradient.clone(memory_format=torch.contiguous_format)) / axis.size  # type: ignore[no-any-return]
+
+
+class _RowsCall(HookedCall):
+    """The calls of a module with hooks, in one pass."""
+
+    def __init__(self, name: str, module: torch.nn.Module, this: _Pass) -> None:
+        super().__init__(name, module, this.shown)
+        self._pass = this
+
+    @eager
+    def call(self, *args: Any, **kwargs: Any) -> Any:
+        return self.call_with_wholes(args, kwargs)
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if self._of_inputs is None:
+            return self._inner_forward(*args, **kwargs)
+        return self.forward_of_wholes(self._inner_forward, self._of_inputs, args, kwargs)
+
+    def conversions(self, nest: Any) -> Conversions:
+        return {
+            path: _AllRows(self._pass, rows_of(x), f'"{self.name}"' if self.name else "the model")
+            for path, x in by_path(nest)
+            if type(x) is torch.Tensor or isinstance(x, HookedActivation)
+            if rows_of(x) or x.requires_grad
+        }
