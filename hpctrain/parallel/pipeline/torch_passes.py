@@ -15,6 +15,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
+from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, without_samples
 from hpctrain.tracing.torch_pytree import tensors_in
@@ -67,6 +68,7 @@ class _BeginWith(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, _: torch.Tensor) -> tuple[torch.Tensor, None]:
+        refuse_second_derivative("the gradient that the next stage sends", "differentiate inside a block of the model")
         return ctx.gradient, None
 
 
