@@ -68,23 +68,12 @@ class WeightGradients:
     """
 
     def __init__(self, model: torch.nn.Module, in_halves: bool = True) -> None:
-        """`in_halves`: whether backward passes will be split in halves.
-
-        Raises ModelError for a compiled module, whose backward pass cannot be split.
-        """
-        compiled = [name for name, module in model.named_modules() if _is_compiled(module)]
-        if compiled and in_halves:
-            raise ModelError(
-                f"{f'the module {compiled[0]}' if compiled[0] else 'the model'} is compiled by torch.compile, but "
-                'this schedule must split the backward pass: use parallel.schedule="1f1b", or do not compile'
-            )
+        """`in_halves`: whether backward passes will be split in halves. Compiled layers are all in the first half."""
         self.add_in_place = False
         self._named = list(model.named_parameters())
         modules: Iterable[Any] = model.modules()
         self._layers = [
-            module
-            for module in modules
-            if _has_formula(module) and not compiled and (in_halves or module.weight.numel() >= _LARGE)
+            module for module in modules if _has_formula(module) and (in_halves or module.weight.numel() >= _LARGE)
         ]
         self._under_way: WeightHalf | None = None  # of the first half that is currently computed
         self._task = -1  # autograd's number for that pass
@@ -98,9 +87,11 @@ class WeightGradients:
 
     def _forward(self, layer: Any, input: torch.Tensor) -> torch.Tensor:
         """Same as the layer, but autograd keeps other data."""
+        if torch.compiler.is_compiling() or is_transformed():
+            return type(layer).forward(layer, input)  # type: ignore[no-any-return]
         weight, bias = layer.weight, getattr(layer, "bias", None)
         are_leaves = weight.is_leaf and (bias is None or bias.is_leaf)
-        is_plain = are_leaves and not torch.is_autocast_enabled(input.device.type) and not is_transformed()
+        is_plain = are_leaves and not torch.is_autocast_enabled(input.device.type)
         if torch.is_grad_enabled() and is_plain and not rows_of(input):  # the formulas know no neighbouring rows
             return _Call.apply(self, layer, input, weight, bias)  # type: ignore[no-any-return,no-untyped-call]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
@@ -246,10 +237,6 @@ _FORMULAS: Mapping[type[torch.nn.Module], Callable[..., Gradients]] = {
 }
 """The gradients, given a layer, the gradient of its output, its input, its weight, and which are needed: torch's own.
 """
-
-
-def _is_compiled(module: Any) -> bool:
-    return hasattr(module, "_orig_mod") or module._compiled_call_impl is not None
 
 
 def _has_formula(module: Any) -> bool:

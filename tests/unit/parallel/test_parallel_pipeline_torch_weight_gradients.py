@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 
 import pytest
 import torch
@@ -220,8 +221,22 @@ def test_what_would_see_half_a_gradient_is_refused() -> None:
     split.backward_input(model(x).sum(), x).backward()
 
 
-def test_a_compiled_module_is_refused() -> None:
-    model = nn.Sequential(nn.Linear(3, 3))
-    model[0].compile(backend="eager")
-    with pytest.raises(ModelError, match=r'the module 0 is compiled by torch\.compile.*parallel\.schedule="1f1b"'):
-        WeightGradients(model)
+class Squashing(nn.Sequential):
+    """torch compiles no `forward` of its own layers."""
+
+    def __init__(self) -> None:
+        super().__init__(nn.Linear(3, 3))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self[0](x).tanh()
+
+
+def test_compiled_layers_compute_their_gradients_in_the_first_half() -> None:
+    whole = nn.Sequential(Squashing(), nn.Linear(3, 3)).double()
+    halves, x = deepcopy(whole), torch.randn(2, 3, dtype=torch.float64)
+    halves[0].compile(backend="aot_eager")
+    half = WeightGradients(halves).backward_input(halves(x).square().sum(), None)
+    assert (len(half.layers), len(half.made)) == (1, 2)
+    half.backward()
+    whole(x).square().sum().backward()
+    assert_same(halves, whole)
