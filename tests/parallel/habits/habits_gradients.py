@@ -148,3 +148,11 @@ def mask_in_gradient_hook(model, optimizer, loop):
     for block in model.blocks[:2]:
         block.up.weight.register_hook(lambda gradient: gradient * torch.ones(loop.width, loop.width).tril())
     loop.train()
+
+
+@habit()
+def clamp_in_gradient_hook(model, optimizer, loop):
+    """Hooks of parameters that clamp their gradients."""
+    for p in model.parameters():
+        p.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))
+    loop.train()

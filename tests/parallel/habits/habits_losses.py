@@ -5,10 +5,11 @@ from __future__ import annotations
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils._pytree import tree_leaves
 
 from habits.habit import habit
 from habits.meshes import everywhere
-from habits.networks import SAMPLES, TOKENS, Net, language_model, sequential, squares, tokens
+from habits.networks import SAMPLES, TOKENS, Net, cross_entropy, language_model, sequential, squares, tokens
 
 
 def flat_logits(width):
@@ -84,3 +85,35 @@ def dicts_in_and_out(model, optimizer, loop):
         return squares(outputs["outputs"], targets["y"]) + outputs["hidden"].mean((1, 2)) @ targets["weights"]
 
     loop.train(2, loss_fn)
+
+
+@habit(model=language_model, data=padded_tokens, works=everywhere)
+def mean_over_real_tokens(model, optimizer, loop):
+    """The mean over real tokens, with `weights=`."""
+    for x, y in loop.batches():
+        optimizer.zero_grad()
+        loop.backward(cross_entropy, x, y, weights=y != -100)
+        optimizer.step()
+
+
+@habit(model=sequential, works=everywhere)
+def weighted_samples(model, optimizer, loop):
+    """A weighted mean of the losses of samples, in which one replica has no weight."""
+    weights = torch.arange(SAMPLES) % 2 * torch.linspace(1, 2, SAMPLES)
+    for x, y in loop.batches():
+        optimizer.zero_grad()
+        loop.backward(lambda out, targets: (out - targets[0]).abs().mean((1, 2)) * targets[1], x, (y, weights), weights)
+        optimizer.step()
+
+
+@habit(works=everywhere)
+@habit("predict_dicts", model=TwoHeads, data=nested, works=everywhere)
+def predict(model, optimizer, loop):
+    """`hpctrain.predict` before and after a step."""
+    x, y = loop.batch()
+    loop.note(loop.predict(x), "outputs")
+    optimizer.zero_grad()
+    loop.backward(lambda outputs, _: tree_leaves(outputs)[0].square().sum() / 12, x, y)
+    loop.note(loop.predict(x), "outputs")
+    optimizer.step()
+    loop.note(loop.predict(x), "outputs")

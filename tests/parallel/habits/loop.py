@@ -78,18 +78,25 @@ class Loop:
         """Compare numbers, tensors or nests of them with those of one process."""
         self.notes.append((label, tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), value)))
 
-    def forward_backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, **options: Any) -> float:
+    def forward_backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, weights: Any = None) -> float:
         """`hpctrain.forward_backward`, but for a global batch."""
-        model, self._norm_before_clipping = self.model, 0.0
-        outputs = model(**x) if isinstance(x, dict) else model(*x) if isinstance(x, tuple) else model(x)
-        loss = loss_fn(outputs, y) / len(tree_leaves(x)[0])
+        self._norm_before_clipping = 0.0
+        loss = loss_fn(self._call(x), y).sum() / (len(tree_leaves(x)[0]) if weights is None else weights.sum())
         if torch.is_grad_enabled():
             loss.backward()
         return loss.item()
 
-    def backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, **options: Any) -> float:
+    @torch.no_grad()
+    def predict(self, x: Any) -> Any:
+        """`hpctrain.predict`."""
+        return self._call(x)
+
+    def _call(self, x: Any) -> Any:
+        return self.model(**x) if isinstance(x, dict) else self.model(*x) if isinstance(x, tuple) else self.model(x)
+
+    def backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, weights: Any = None) -> float:
         """`forward_backward`, with a note of the loss."""
-        loss = self.forward_backward(loss_fn, x, y, **options)
+        loss = self.forward_backward(loss_fn, x, y, weights)
         self.note(loss, "loss")
         return loss
 
@@ -190,8 +197,11 @@ class MeshLoop(Loop):
     def mean(self, value: Tensor) -> Tensor:
         return self._group.all_reduce(value.detach().clone(), "mean")
 
-    def forward_backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, **options: Any) -> float:
-        return hpctrain.forward_backward(self.model, loss_fn, self.mine(x), self.mine(y), **options)
+    def forward_backward(self, loss_fn: Callable[..., Tensor], x: Any, y: Any, weights: Any = None) -> float:
+        return hpctrain.forward_backward(self.model, loss_fn, self.mine(x), self.mine(y), weights=self.mine(weights))
+
+    def predict(self, x: Any) -> Any:
+        return hpctrain.predict(self.model, x)
 
     def consensus(self) -> AbstractContextManager[object]:
         return hpctrain.consensus(self.model)

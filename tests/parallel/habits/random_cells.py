@@ -1,4 +1,4 @@
-"""Cells of a random module with a random habit, on a random mesh. A seed gives the same cell on every rank."""
+"""Cells of a random module with a random habit. A seed gives the same cell on every rank."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import nn
 from habits import habits_derivatives, habits_layers, habits_reported_models
 from habits.cells import NODES, Cell, oracle
 from habits.habit import all_habits
-from habits.meshes import MESHES
+from habits.meshes import MESHES, Mesh
 from habits.networks import Block, Gain, Net
 
 _BLOCKS = {
@@ -48,11 +48,15 @@ def _module(seed: int, kind: str, blocks: list[str], width: int) -> nn.Module:
     return model
 
 
+def mesh_of(seed: int) -> Mesh:
+    """Each in turn."""
+    return [*MESHES.values()][5 * seed % len(MESHES)]
+
+
 def random_cell(seed: int) -> Cell:
     """It may be refused where one of its `sources` is."""
     random = Random(seed)
     habits = [habit for habit in all_habits().values() if habit.model is Net and not habit.settings]
-    mesh = random.choice([*MESHES.values()])
     width, nodes = random.choice(("tiny", "tiny", "tiny", "wide")), random.choice(NODES)
     while True:
         draw = random.random()  # most seeds keep their habit when others are added
@@ -67,4 +71,4 @@ def random_cell(seed: int) -> Cell:
         )
         with suppress(RuntimeError, AttributeError):  # torch does not combine all, e.g. `vmap` and `checkpoint`
             oracle(combined, "tiny")
-            return Cell(combined, mesh, width, nodes)
+            return Cell(combined, mesh_of(seed), width, nodes)

@@ -2,6 +2,9 @@
 
 A mesh in the record refuses the habit on two nodes, at both widths. On one node, where ranks share their weights, it
 may also work.
+
+Some habits raise the error only on the ranks that lack a weight, or that alone read it, and so end the job. These are
+in refused_on_some_ranks.txt, and only the survey can run them.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ Pairs = set[tuple[str, str]]
 """Names of a habit and of a mesh."""
 
 REFUSED = Path(__file__).with_name("refused.txt")
+ON_SOME_RANKS = Path(__file__).with_name("refused_on_some_ranks.txt")
 OPEN = Path(__file__).with_name("open_cells.txt")
 """Known to be wrong, and left out of the tests."""
 PAGE = Path(__file__).parents[3] / "docs" / "habits.md"
@@ -35,8 +39,10 @@ def write(path: Path, pairs: Pairs) -> None:
 def page() -> str:
     """The text of the page, with the table of the record at its end."""
     habits, titles = all_habits(), defaultdict(list)
-    for name, meshes in _by_habit(read(REFUSED)).items():
-        titles[_in_short(meshes)].append(f"{habits[name].title} (`{name}`)")
+    on_all, on_some = _by_habit(read(REFUSED)), _by_habit(read(ON_SOME_RANKS))
+    for name in sorted(on_all.keys() | on_some.keys()):
+        meshes = [*_in_short(on_all.get(name, [])), *(f"({mesh})" for mesh in _in_short(on_some.get(name, [])))]
+        titles[", ".join(meshes)].append(f"{habits[name].title} (`{name}`)")
     rows = (f"| {title} | {meshes} |\n" for meshes in sorted(titles) for title in titles[meshes])
     return PAGE.read_text().partition(_HEAD)[0] + _HEAD + "".join(rows)
 
@@ -46,11 +52,11 @@ def _by_habit(pairs: Pairs) -> dict[str, list[str]]:
     return {habit: meshes for habit, meshes in found.items() if meshes}
 
 
-def _in_short(names: list[str]) -> str:
+def _in_short(names: list[str]) -> list[str]:
     """With the name of an axis for all meshes that have it."""
     if len(names) == len(MESHES):
-        return "every mesh"
+        return ["every mesh"]
     kinds = {axis: {name for name in MESHES if MESHES[name].has(axis)} for axis in ("tensor", "pipeline", "domain")}
     kinds["shard_parameters"] = {name for name in MESHES if name.startswith("shard_parameters")}
     whole = {kind: meshes for kind, meshes in kinds.items() if meshes <= {*names}}
-    return ", ".join([*whole, *(name for name in names if not any(name in meshes for meshes in whole.values()))])
+    return [*whole, *(name for name in names if not any(name in meshes for meshes in whole.values()))]

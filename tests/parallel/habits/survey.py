@@ -10,6 +10,7 @@ shell. The exit code is 1 if there is a fault.
 from __future__ import annotations
 
 import argparse
+import ctypes
 import gc
 import json
 import os
@@ -36,6 +37,7 @@ from habits.networks import WIDTHS
 from habits.random_cells import random_cell
 from hpctrain.comm.local.memory import LocalProcess, create
 from hpctrain.launch.environment import with_local_process
+from hpctrain.launch.local_launch import _PR_SET_PDEATHSIG
 
 _CELLS_OF_A_LAUNCH = 50
 _SECONDS_FOR_THE_OTHERS = 2.0  # to raise an error too
@@ -61,6 +63,7 @@ def _outcome_of(run: CellRun) -> Outcome:
 
 def _serve(cells: Sequence[Cell], process: LocalProcess, pipe: Connection) -> None:
     """A rank: gets the number of a cell, answers, and closes the cell when all have answered."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # one that hangs would outlive the survey
     os.environ.update(with_local_process(process))
     world = hpctrain.init()
     while True:
@@ -173,27 +176,30 @@ def survey(cells: Sequence[Cell], seconds: float = 30.0) -> Iterator[tuple[Cell,
             launch.end()
 
 
-def fault(cell: Cell, outcome: Outcome, refused: refusals.Pairs) -> str:
-    """What a test of the cell would fail for; empty if it would pass."""
-    is_recorded = cell.is_in(refused)
+def fault(cell: Cell, outcome: Outcome, on_all: refusals.Pairs, on_some: refusals.Pairs) -> str:
+    """How the outcome differs from one process and from the records of refusals; empty if it does not."""
     if outcome.kind == "right":
-        return "no longer refused" if is_recorded and cell.shows_refusals else ""
-    if outcome.kind == "refused":
-        return "" if is_recorded else "must work" if cell.habit.works(cell.mesh) else "newly refused"
-    return outcome.kind
+        return "no longer refused" if cell.shows_refusals and (cell.is_in(on_all) or cell.is_in(on_some)) else ""
+    if outcome.kind not in ("refused", "partly"):
+        return outcome.kind
+    if cell.is_in(on_some) or (outcome.kind == "refused" and cell.is_in(on_all)):
+        return ""
+    where = " on some ranks" if outcome.kind == "partly" else ""
+    return f"must work, but is refused{where}" if cell.habit.works(cell.mesh) else f"newly refused{where}"
 
 
 def _record(outcomes: dict[Cell, Outcome]) -> None:
-    """Update the record and its table for the cells that were run."""
-    refused, still_open = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN)
+    """Update the records and their table for the cells that were run."""
     pairs = {cell: (cell.habit.name, cell.mesh.name) for cell in outcomes if not cell.habit.sources}
-    refused -= {pair for cell, pair in pairs.items() if cell.shows_refusals}
-    refused |= {
-        pair for cell, pair in pairs.items() if outcomes[cell].kind == "refused" and not cell.habit.works(cell.mesh)
-    }
-    faulty = {pair for cell, pair in pairs.items() if fault(cell, outcomes[cell], refused)}
-    refusals.write(refusals.OPEN, still_open - {*pairs.values()} | faulty)
-    refusals.write(refusals.REFUSED, refused)
+    seen = {pair for cell, pair in pairs.items() if cell.shows_refusals}
+
+    def updated(path: Path, kind: str) -> refusals.Pairs:
+        new = {pair for cell, pair in pairs.items() if outcomes[cell].kind == kind and not cell.habit.works(cell.mesh)}
+        return refusals.read(path) - seen | new
+
+    on_some = updated(refusals.ON_SOME_RANKS, "partly")
+    refusals.write(refusals.REFUSED, updated(refusals.REFUSED, "refused") - on_some)
+    refusals.write(refusals.ON_SOME_RANKS, on_some)
     refusals.PAGE.write_text(refusals.page())
 
 
@@ -218,11 +224,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--ranks", nargs="+", type=int, default=[2, 4], help="only meshes of so many ranks")
     parser.add_argument("--width", nargs="+", choices=WIDTHS, default=WIDTHS)
     parser.add_argument("--nodes", nargs="+", choices=NODES, default=NODES)
+    parser.add_argument("--on-some-ranks", action="store_true", help="only cells that are refused on some ranks")
     parser.add_argument("--sample", type=int, help="so many of these cells, at random")
     parser.add_argument("--seed", type=int, default=0, help="of --sample")
     parser.add_argument("--random", nargs="+", type=int, help="instead, the random cells of these seeds")
     parser.add_argument("--seconds", type=float, default=30.0, help="after which a cell hangs")
-    parser.add_argument("--record", action="store_true", help="update refused.txt and docs/habits.md")
+    parser.add_argument("--record", action="store_true", help="update the records of refusals and docs/habits.md")
     parser.add_argument("--log", type=Path, help="append a line of JSON for each cell")
     parser.add_argument("-v", "--verbose", action="store_true", help="also known refusals; tracebacks of faults")
     return parser
@@ -230,6 +237,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     options = _parser().parse_args()
+    records = refusals.read(refusals.REFUSED), refusals.read(refusals.ON_SOME_RANKS)
     habits = [habit for name, habit in all_habits().items() if any(fnmatchcase(name, it) for it in options.habits)]
     cells = [
         cell
@@ -239,15 +247,17 @@ def main() -> int:
         and cell.width in options.width
         and cell.nodes in options.nodes
     ]
+    if options.on_some_ranks:
+        cells = [cell for cell in cells if cell.is_in(records[1])]
     if options.random:
         cells = [*map(random_cell, options.random)]
     if options.sample:
         cells = random.Random(options.seed).sample(cells, min(options.sample, len(cells)))
     cells.sort(key=lambda cell: (cell.mesh.ranks, cell.width, cell.habit.name))
     _warm_up(cells)
-    refused, outcomes, num_faults = refusals.read(refusals.REFUSED), {}, 0
+    outcomes, num_faults = {}, 0
     for cell, outcome in survey(cells, options.seconds):
-        outcomes[cell], problem = outcome, fault(cell, outcome, refused)
+        outcomes[cell], problem = outcome, fault(cell, outcome, *records)
         num_faults += bool(problem)
         if problem or (options.verbose and outcome.message):
             message = outcome.message if options.verbose else outcome.message[:240]

@@ -13,9 +13,10 @@ import pytest
 from habits import refusals
 from habits.cells import Cell, CellRun, cells_of
 from habits.habit import Habit, all_habits
+from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
-REFUSED, OPEN = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN)
+REFUSED, OPEN = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN) | refusals.read(refusals.ON_SOME_RANKS)
 SEED = 0
 
 
@@ -33,8 +34,9 @@ def share() -> list[Cell]:
     return chosen
 
 
-def on(ranks: int, value: object, name: str) -> Any:
-    return pytest.param(value, id=name, marks=[pytest.mark.mpi(min_size=ranks), pytest.mark.most_ranks(ranks)])
+def on(ranks: int, value: object, name: str, *marks: Any) -> Any:
+    exactly = pytest.mark.mpi(min_size=ranks), pytest.mark.most_ranks(ranks)
+    return pytest.param(value, id=name, marks=[*exactly, *marks])
 
 
 def check(cell: Cell, group: Group) -> None:
@@ -70,3 +72,12 @@ def test_all_cells(group: Group, habit: Habit) -> None:
     for cell in cells(habit):
         if cell.mesh.ranks == group.size:
             check(cell, group)
+
+
+@pytest.mark.parametrize(
+    "seed", [on(mesh_of(seed).ranks, seed, str(seed), *[pytest.mark.slow] * (seed >= 4)) for seed in range(200)]
+)
+def test_random_modules(group: Group, seed: int) -> None:
+    """Run one alone with `python tests/parallel/habits --random SEED`."""
+    if not (cell := random_cell(seed)).is_in(OPEN):
+        check(cell, group)

@@ -17,7 +17,8 @@ def test_the_table_in_the_manual_is_that_of_the_record() -> None:
 
 def test_nothing_that_must_work_is_recorded_as_refused() -> None:
     habits = all_habits()
-    assert not [(name, mesh) for name, mesh in refusals.read(refusals.REFUSED) if habits[name].works(MESHES[mesh])]
+    recorded = refusals.read(refusals.REFUSED) | refusals.read(refusals.ON_SOME_RANKS)
+    assert not [(name, mesh) for name, mesh in recorded if habits[name].works(MESHES[mesh])]
 
 
 @pytest.mark.parametrize(
