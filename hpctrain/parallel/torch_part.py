@@ -134,6 +134,14 @@ def _marked_class(own: type[torch.Tensor], marks: tuple[type[TensorPart], ...]) 
     return made
 
 
+def unmarked(tensor: torch.Tensor) -> torch.Tensor:
+    """A plain tensor with the memory, the graph and the version of a part; any other tensor itself."""
+    if not isinstance(tensor, TensorPart):
+        return tensor
+    with plain():
+        return tensor.view_as(tensor)
+
+
 def name_of(func: Callable[..., Any]) -> str:
     """The name of a function that `__torch_function__` gets: "norm"; "T" to read an attribute, "data=" to set one."""
     if isinstance(func, MethodWrapperType) and func.__name__ in ("__get__", "__set__", "__delete__"):

@@ -25,6 +25,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.parallel.domain.torch_slabs import rows_of
+from hpctrain.parallel.torch_part import plain, unmarked
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""
@@ -131,7 +132,7 @@ class WeightGradients:
         finally:
             self._under_way, self._task = None, -1
             hook.remove()
-        half.made.extend((p, its) for p, its in zip(parameters, found, strict=False) if its is not None)
+        half.made.extend((p, unmarked(g)) for p, g in zip(parameters, found, strict=False) if g is not None)
         for leaf in leaves:
             leaf.grad = found[-1]
         return half
@@ -160,12 +161,13 @@ class _Call(torch.autograd.Function):
         x = x if torch.is_grad_enabled() else x.detach()
 
         def make(weight: torch.Tensor, wanted: Sequence[bool]) -> Gradients:
-            if wanted[1] and owner.add_in_place and _add(layer, parameters[0], gradient, x):
-                wanted = wanted[0], False, wanted[2]
-            return _FORMULAS[type(layer)](layer, gradient, x, weight, wanted)
+            with plain():
+                if wanted[1] and owner.add_in_place and _add(layer, parameters[0], gradient, x):
+                    wanted = wanted[0], False, wanted[2]
+                return _FORMULAS[type(layer)](layer, gradient, x, weight, wanted)
 
         if owner._under_way is not None and any(wanted[1:]) and torch._C._current_graph_task_id() == owner._task:
-            like_weight = gradient.new_empty(1).expand(weight.shape)  # whose values are no longer needed
+            like_weight = gradient.new_empty(1).expand(unmarked(weight).shape)  # whose values are no longer needed
             owner._under_way.layers.append((parameters, lambda later: make(like_weight, (False, *later))[1:]))
             wanted = wanted[0], False, False
         return None, None, *make(weight, wanted)

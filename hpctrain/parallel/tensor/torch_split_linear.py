@@ -15,6 +15,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
 from hpctrain.nn.torch_matmul import linear, matmul
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
+from hpctrain.parallel.torch_part import unmarked
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
 
@@ -143,7 +144,8 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None, None]:
-        x, weight = (its.to(gradient.dtype) for its in ctx.saved_tensors)  # autocast may have used another dtype
+        x, weight = ctx.saved_tensors
+        x, weight = x.to(gradient.dtype), unmarked(weight).to(gradient.dtype)  # autocast may have used another dtype
         if not is_ordinary_backward(gradient):
             return *_differentiable_gradients(gradient, x, weight, ctx.before, ctx.needs_input_grad), None
         rows, of_weight = gradient.reshape(-1, gradient.shape[-1]), None

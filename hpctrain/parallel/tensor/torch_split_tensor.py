@@ -21,7 +21,7 @@ from torch.autograd.graph import get_gradient_edge
 from hpctrain.layout.parts import Part
 from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.parallel.tensor.torch_cut import Cut
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed
+from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.parallel.torch_user_hooks import is_users
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
@@ -51,7 +51,7 @@ class SplitTensor(TensorPart):
     @classmethod
     def alias(cls, own: torch.Tensor, cut: Cut, label: str) -> torch.Tensor:
         """A new object for the memory and the graph of a plain part."""
-        made = unmarked(own)
+        made = own.view_as(own)
         cls.mark(made, _cut=cut, _label=label)
         return made
 
@@ -249,12 +249,6 @@ def _is_foreign(tensor: torch.Tensor) -> bool:
     return isinstance(tensor, TensorPart) and not {*tensor._marks} <= {SplitTensor, SplitView}
 
 
-def unmarked(tensor: torch.Tensor) -> torch.Tensor:
-    """A plain object with the same memory, graph and version."""
-    with plain():
-        return tensor.view_as(tensor)
-
-
 def _on_wholes(func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
     """Call any function with whole tensors, and keep this rank's part of its changes."""
     name = name_of(func)
@@ -274,11 +268,13 @@ def _on_wholes(func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[
                     with torch.no_grad():
                         whole.data.copy_(split.gathered(name))
     versions = {key: tensor._version for key, tensor in passed.items()}
+    nodes = {key: whole.grad_fn for key, (_, whole) in wholes.items()}
     args, kwargs = each_tensor((args, kwargs), lambda x: passed.get(id(x), x))
     result = func(*args, **kwargs)
     for key, (split, whole) in wholes.items():
         if passed[key]._version != versions[key] or name.endswith(("batch_norm", "instance_norm")):
-            _keep_changes(name, split, whole, given[key], passed[key])
+            with torch.set_grad_enabled(whole.grad_fn is not nodes[key]):  # torch.nn.init has its own no_grad()
+                _keep_changes(name, split, whole, given[key], passed[key])
     if isinstance(result, np.ndarray):
         result.flags.writeable = False  # the weights would not change with it
     originals = {id(tensor): given[key] for key, tensor in passed.items()}

@@ -34,8 +34,8 @@ from hpctrain.parallel.in_step import note_failure, out_of_step, require_in_step
 from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
-from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, unmarked, whole_value
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed
+from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.parallel.torch_user_hooks import (
     Conversion,
     Conversions,
@@ -83,7 +83,7 @@ class _Unknown:
     label: str
 
     def whole(self, own: torch.Tensor) -> torch.Tensor:
-        shown = unmarked(own)
+        shown = own.view_as(own)
         UnknownPart.mark(shown, _label=self.label)
         return shown
 
@@ -282,7 +282,7 @@ class WholeModule:
             label = f'the attribute "{key}" of {call.label}'
             conversion = call.conversion(path, own, label)
             if isinstance(conversion, _Split):
-                shown = own if own.retains_grad else unmarked(own)
+                shown = own if own.retains_grad else own.view_as(own)
                 SplitTensor.mark(shown, _cut=conversion.cut, _label=label)
             else:
                 shown = conversion.whole(own) if conversion else own
