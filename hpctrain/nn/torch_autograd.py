@@ -43,7 +43,16 @@ def eager(function: Function) -> Function:
 
     `torch.compiler.disable` does the same, but loads the compiler in scripts that do not use it, and adds a call.
     """
-    skip = eval_frame._FrameAction.SKIP
-    eval_frame.set_code_exec_strategy(function.__code__, eval_frame._FrameExecStrategy(skip, skip))
+    return _skipped(function, eval_frame._FrameAction.SKIP)
+
+
+def eager_frame(function: Function) -> Function:
+    """The same only for the function itself: modules that it calls are compiled."""
+    return _skipped(function, eval_frame._FrameAction.DEFAULT)
+
+
+def _skipped(function: Function, of_callees: Any) -> Function:
+    strategy = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, of_callees)
+    eval_frame.set_code_exec_strategy(function.__code__, strategy)
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
     return function

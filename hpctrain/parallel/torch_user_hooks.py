@@ -9,7 +9,7 @@ get whole gradients. A module without hooks of the user converts nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -19,6 +19,7 @@ import torch
 from torch.nn.modules import module as torch_module
 
 from hpctrain.errors import ModelError
+from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor
 
 Path = tuple[Any, ...]
@@ -66,6 +67,22 @@ def has_hooks(module: torch.nn.Module) -> bool:
     return has_backward_hooks(module)
 
 
+@contextmanager
+def without_hooks(modules: Iterable[torch.nn.Module]) -> Iterator[None]:
+    """Context in which these modules do not have the hooks of the user."""
+    kinds = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
+    before = [(hooks, dict(hooks)) for module in modules for kind in kinds if (hooks := getattr(module, kind))]
+    for hooks, given in before:
+        for key in (key for key, hook in given.items() if is_users(hook)):
+            del hooks[key]
+    try:
+        yield
+    finally:
+        for hooks, given in before:
+            hooks.clear()
+            hooks.update(given)
+
+
 def by_path(nest: Any, path: Path = ()) -> Iterator[tuple[Path, torch.Tensor]]:
     """Its tensors, in the order of `tensors_in`."""
     if is_tensor(nest):
@@ -94,6 +111,7 @@ class ShownTensors:
         if torch._C._current_graph_task_id() == -1 and not own.is_inference():
             self._shown.append((whole, own, own._version, conversion))
 
+    @eager
     def end_pass(self, *, has_raised: bool = False) -> None:
         """As in one process, they get what later layers have changed in place. All ranks."""
         shown, self._shown = self._shown, []
@@ -153,6 +171,7 @@ class HookedCall:
         """Instead of `forward`."""
         raise NotImplementedError
 
+    @eager
     def call_with_wholes(self, args: Any, kwargs: Any) -> Any:
         """`__call__`, from this rank's inputs to its outputs."""
         inputs = {"in": (args, kwargs)}
@@ -164,6 +183,7 @@ class HookedCall:
         finally:
             self._given, self._of_inputs = {}, None
 
+    @eager
     def forward_of_wholes(self, forward: Callable[..., Any], of_inputs: Conversions, args: Any, kwargs: Any) -> Any:
         """`forward`, which computes with the parts of this rank, from whole inputs to whole outputs."""
         given, self._of_inputs = self._given, None
@@ -177,10 +197,12 @@ class HookedCall:
         self._of_outputs = self.conversions(outputs)
         return self.to_whole(outputs, self._of_outputs)["out"]
 
+    @eager
     def to_whole(self, nest: Any, conversions: Conversions) -> Any:
         """The same structure with whole tensors."""
         return _converted(nest, conversions, lambda conversion, own: conversion.whole(own))
 
+    @eager
     def to_own(self, nest: Any, conversions: Conversions) -> Any:
         """The same structure with the parts of this rank."""
 
@@ -208,6 +230,7 @@ class _Forward:
     def __wrapped__(self) -> Any:
         return self._call._inner_forward
 
+    @eager_frame
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self._call.forward(*args, **kwargs)
 

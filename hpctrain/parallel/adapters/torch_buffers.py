@@ -20,6 +20,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
+from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_snapshot import Stamp
 
 
@@ -79,16 +80,16 @@ class Buffers:
         All ranks.
         """
         here = dict(_named([*self._own, *self._of_norms]))
-        tensors = self._differing(here, [*self.changed(), *dict(_named(self._of_norms))])
-        had = [] if for_good else [tensor.clone() for tensor in tensors]
-        with torch.no_grad():
+        with torch.no_grad(), plain():
+            tensors = self._differing(here, [*self.changed(), *dict(_named(self._of_norms))])
+            had = [] if for_good else [tensor.clone() for tensor in tensors]
             self._write(tensors)
         if for_good:
             self.note_agreement()
         try:
             yield
         finally:
-            with torch.no_grad():
+            with torch.no_grad(), plain():
                 for tensor, its in zip(tensors, had, strict=False):
                     tensor.copy_(its)
             self._statistics.note_agreement()  # the user may have loaded other values
@@ -164,7 +165,8 @@ class Statistics:
         self._agreed = self._numbers()
 
     def _numbers(self) -> np.ndarray:
-        return np.concatenate([np.empty(0), *(its.detach().double().cpu().reshape(-1).numpy() for its in self.buffers)])
+        with plain():
+            return np.concatenate([np.empty(0), *(x.detach().double().cpu().reshape(-1).numpy() for x in self.buffers)])
 
     def notes(self, has_gradients: bool) -> np.ndarray:
         """Numbers to be summed over all ranks: the statistics, followed by 1; zeros if this rank had no samples.

@@ -40,7 +40,7 @@ def check_placements(
 
         with standing_in(model):
             parts = PlacedLayers(model, placed, TensorAxis(0, tensor)).parts
-            check(model, placed, example_inputs, tensor)
+            check(model, placed, example_inputs, tensor, in_loop=True)
     else:
         from hpctrain.parallel.tensor.nn_placed import PlacedLayers as NnPlacedLayers
 

@@ -13,6 +13,7 @@ can be checked that is larger than the memory of this process.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, combinations, count
 from typing import Any
@@ -33,6 +34,7 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, Unmat
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
+from hpctrain.parallel.torch_user_hooks import has_hooks, without_hooks
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (
     LayerCall,
@@ -50,14 +52,29 @@ from hpctrain.tracing.torch_snapshot import unchanged
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
 
 
-@returning_freed_memory()
 def check(
-    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int
+    model: torch.nn.Module,
+    placements: Mapping[str, LayerPlacement],
+    example_inputs: Any,
+    num_ranks: int,
+    *,
+    in_loop: bool = False,
 ) -> PlacementFindings:
     """Raise ModelError if this number of ranks would not compute the same as the complete module. One process.
 
     Returns which dropout layers and gradients are divided among ranks. The module is not changed.
+    `in_loop`: in the user's own loop hooks will get whole activations, so they only run here if the module needs them.
     """
+    if in_loop and any(map(has_hooks, model.modules())):
+        with suppress(ModelError), without_hooks(model.modules()):
+            return _check(model, placements, example_inputs, num_ranks)
+    return _check(model, placements, example_inputs, num_ranks)
+
+
+@returning_freed_memory()
+def _check(
+    model: torch.nn.Module, placements: Mapping[str, LayerPlacement], example_inputs: Any, num_ranks: int
+) -> PlacementFindings:
     with in_64_bits(model), in_general_position(model), unchanged(model):
         key_dropout(model, 0, torch.arange(next(tensors_in(example_inputs)).shape[:1].numel()))
         example_inputs = widened(example_inputs)

@@ -28,7 +28,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager
+from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.in_step import note_failure, out_of_step, require_in_step
 from hpctrain.parallel.tensor.torch_cut import Cut
@@ -184,11 +184,18 @@ class WholeModule:
         self._replaced: list[tuple[dict[str, Any], str, torch.Tensor, torch.Tensor]] = []
         for name, layer in layers.items():
             own = layouts.get(name, {})
-            divided = [path for path, found in own.items() if {*found} != {WHOLE}]
-            if name in collective or divided:
+            if name in collective or _has_parts(own):
                 read = [w for w in weights if name in _with_parents(w.name)] if name in readers else None
                 self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
-                self._attributes += [(self._calls[-1], path) for path in divided if path[0] == "attribute"]
+                kept = (path for path in own if path[0] == "attribute" and {*own[path]} != {WHOLE})
+                self._attributes += [(self._calls[-1], path) for path in kept]
+        divided_calls = {call.module: call for call in self._calls if _has_parts(call.layouts)}
+        self._places = [  # where the user may put another layer
+            (layer._modules, key, divided_calls[child])
+            for layer in layers.values()
+            for key, child in layer._modules.items()
+            if child in divided_calls
+        ]
         self._hooks = [layers[w.name.rpartition(".")[0]].register_load_state_dict_pre_hook(_load) for w in weights]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> WholeModule:
@@ -200,7 +207,7 @@ class WholeModule:
 
     def remove(self) -> None:
         """Show the parts of this rank again."""
-        for call in self._calls:
+        for call in reversed(self._calls):
             call.remove()
         for hook in self._hooks:
             hook.remove()
@@ -231,6 +238,7 @@ class WholeModule:
                     return True
         return False
 
+    @eager_frame
     def compute(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a function that belongs to the module's own code, such as a chunk of a stage."""
         with self.in_pass("a stage"):
@@ -241,18 +249,14 @@ class WholeModule:
                 self.is_inside = before
 
     @contextmanager
+    @eager_frame
     def in_pass(self, name: str) -> Iterator[None]:
         """Context of an outermost call. All ranks."""
         if self._is_in_pass or torch._C._current_graph_task_id() != -1:
             yield
             return
         action = f"a forward pass of {name}"
-        self._agree_on_hooks(action)
-        for attributes, key, own, shown in self._replaced:
-            if attributes.get(key) is shown:
-                attributes[key] = own
-                SplitTensor.unmark(own, "_cut", "_label")
-        self._is_in_pass, self._replaced = True, []
+        self._begin_pass(action)
         try:
             yield
             self.shown.end_pass()
@@ -266,14 +270,23 @@ class WholeModule:
             self._is_in_pass = False
             self.shown.end_pass(has_raised=True)
 
-    def _agree_on_hooks(self, action: str) -> None:
-        """A hook on one rank, such as a logger's, needs the parts of all."""
+    @eager
+    def _begin_pass(self, action: str) -> None:
+        for children, key, call in self._places:
+            if (new := children.get(key)) is not call.module and new is not None and not _is_watched(new, call):
+                self._calls.append(_InsertedCall(call.name, new, self, call.layouts, None, is_collective=False))
         hooked = [has_hooks(call.module) for call in self._calls]
-        if require_in_step(self.group, action, any(hooked)):
+        if require_in_step(self.group, action, any(hooked)):  # a hook on one rank, as of a logger, needs all parts
             hooked = self.group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
         for call, is_hooked in zip(self._calls, hooked, strict=True):
             call.is_hooked = is_hooked
+        for attributes, key, own, shown in self._replaced:
+            if attributes.get(key) is shown:
+                attributes[key] = own
+                SplitTensor.unmark(own, "_cut", "_label")
+        self._is_in_pass, self._replaced = True, []
 
+    @eager
     def _show_attributes(self) -> None:
         for call, path in self._attributes:
             attributes, key = vars(call.module), path[1]
@@ -294,6 +307,8 @@ class _SplitCall(HookedCall):
     """The calls of a module that has divided layers, or gets or returns divided activations.
 
     Attributes:
+        label: for messages.
+        layouts: of its activations.
         is_hooked: whether any rank had hooks on it when the pass began.
     """
 
@@ -310,9 +325,10 @@ class _SplitCall(HookedCall):
         """`weights`: the divided ones in it, if its own code reads some."""
         super().__init__(name, module, whole.shown)
         self.label, self.is_hooked = f'"{name}"' if name else "the model", False
-        self._whole, self._layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
+        self._whole, self.layouts, self._weights, self._is_collective = whole, layouts, weights, is_collective
         self._was_inside = True  # in its last call: checkpoint() repeats it in the backward pass
 
+    @eager
     def _is_inside(self) -> bool:
         whole = self._whole
         if whole.is_inside:
@@ -321,6 +337,7 @@ class _SplitCall(HookedCall):
             self._was_inside = whole.is_called_by_own_code()
         return self._was_inside
 
+    @eager_frame
     def call(self, *args: Any, **kwargs: Any) -> Any:
         whole, is_inside = self._whole, self._is_inside()
         if is_inside and not self.is_hooked and whole.is_inside:
@@ -329,6 +346,7 @@ class _SplitCall(HookedCall):
             return self._inner_call(*args, **kwargs)
         return self._call_from_outside(is_inside, args, kwargs)
 
+    @eager_frame
     def _call_from_outside(self, is_inside: bool, args: Any, kwargs: Any) -> Any:
         whole = self._whole
         before = whole.is_inside
@@ -344,6 +362,7 @@ class _SplitCall(HookedCall):
             finally:
                 whole.is_inside = before
 
+    @eager_frame
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         if self._of_inputs is not None:
             return self.forward_of_wholes(self._forward_of_parts, self._of_inputs, args, kwargs)
@@ -352,15 +371,21 @@ class _SplitCall(HookedCall):
         if not self._is_collective:
             return self._inner_forward(*args, **kwargs)
         with self._whole.in_pass(self.label):
-            if any(type(x) is not torch.Tensor for _, x in by_path((args, kwargs))):
-                args, kwargs = each_tensor((args, kwargs), _as_input)
-            of_inputs = {
-                path: conversion
-                for path, _ in by_path({"in": (args, kwargs)})
-                if (conversion := self._of_whole_input(path))
-            }
-            return self.forward_of_wholes(self._forward_of_parts, of_inputs, args, kwargs)
+            args, kwargs = self._own_inputs(args, kwargs)
+            return self._whole_outputs(self._forward_of_parts(*args, **kwargs))
 
+    @eager
+    def _own_inputs(self, args: Any, kwargs: Any) -> Any:
+        inputs = {"in": (args, kwargs)}
+        if any(type(x) is not torch.Tensor for _, x in by_path(inputs)):
+            inputs = each_tensor(inputs, _as_input)
+        return self.to_own(inputs, self._of_wholes(inputs))["in"]
+
+    @eager
+    def _whole_outputs(self, outputs: Any) -> Any:
+        return self.to_whole({"out": outputs}, self.conversions({"out": outputs}))["out"]
+
+    @eager_frame
     def _forward_of_parts(self, *args: Any, **kwargs: Any) -> Any:
         whole = self._whole
         before, whole.is_inside = whole.is_inside, True
@@ -392,7 +417,7 @@ class _SplitCall(HookedCall):
     def conversions(self, nest: Any) -> Conversions:
         found = {}
         for path, tensor in by_path(nest):
-            label = f"{'an input' if path[0] == 'in' else 'an output'} of {self.label}"
+            label = self._label_of(path)
             if not isinstance(tensor, SplitLogits) and (conversion := self.conversion(path, tensor, label)):
                 found[path] = conversion
                 if isinstance(conversion, _Unknown) and has_backward_hooks(self.module):
@@ -401,7 +426,7 @@ class _SplitCall(HookedCall):
 
     def conversion(self, path: Path, own: torch.Tensor, label: str) -> Conversion | None:
         """None if this rank has the whole activation and its gradient. All ranks."""
-        layouts = {*self._layouts.get(path, ())} or {WHOLE, UNKNOWN}  # the example inputs did not lead to it
+        layouts = {*self.layouts.get(path, ())} or {WHOLE, UNKNOWN}  # the example inputs did not lead to it
         if len(layouts) > 1:
             alike = layouts & {WHOLE, USED_IN_PARTS}
             layouts = alike if alike and _is_same_everywhere(own, self._whole.group, label) else layouts - alike
@@ -410,14 +435,23 @@ class _SplitCall(HookedCall):
         layout = layouts.pop() if len(layouts) == 1 else UNKNOWN
         return self._conversion_of(layout if self._fits(layout, own) else UNKNOWN, label)
 
-    def _of_whole_input(self, path: Path) -> Conversion | None:
-        layouts = {*self._layouts.get(path, [WHOLE])}
-        if len(layouts) > 1 or layouts == {UNKNOWN}:
-            raise ModelError(
-                f"{self.label} cannot be called by itself, because in the model each rank calls it with its own heads "
-                "or features: call the model, or do this inside `with hpctrain.consensus(model):`"
-            )
-        return self._conversion_of(layouts.pop(), f"an input of {self.label}")
+    def _of_wholes(self, nest: Any) -> Conversions:
+        """The `conversions`, given the whole tensors."""
+        found = {}
+        for path, tensor in by_path(nest):
+            layout, *others = self.layouts.get(path, [WHOLE])
+            if others or (layout == UNKNOWN and not isinstance(tensor, UnknownPart)):
+                raise ModelError(
+                    f"{self.label} cannot be replaced, or called by itself, because in the model each rank calls it "
+                    "with its own heads or features: replace it before hpctrain.distribute(), and call it inside "
+                    "`with hpctrain.consensus(model):`"
+                )
+            if conversion := self._conversion_of(layout, self._label_of(path)):
+                found[path] = conversion
+        return found
+
+    def _label_of(self, path: Path) -> str:
+        return f"{'an input' if path[0] == 'in' else 'an output'} of {self.label}"
 
     def _conversion_of(self, layout: Layout, label: str) -> Conversion | None:
         if layout.kind == "split":
@@ -430,6 +464,37 @@ class _SplitCall(HookedCall):
     def _fits(self, layout: Layout, own: torch.Tensor) -> bool:
         """A dim in which heads and samples are merged has another length for another batch."""
         return layout.kind != "split" or (own.dim() >= -layout.dim and own.shape[layout.dim] == self._part(layout).size)
+
+
+class _InsertedCall(_SplitCall):
+    """The calls of a layer that has replaced one with divided activations. It may compute anything, so it gets all."""
+
+    @eager
+    def call(self, *args: Any, **kwargs: Any) -> Any:
+        whole = self._whole
+        if not self._is_inside():
+            return self._inner_call(*args, **kwargs)
+        inputs = {"in": (args, kwargs)}
+        args, kwargs = self.to_whole(inputs, self.conversions(inputs))["in"]
+        before, whole.is_inside = whole.is_inside, False
+        try:
+            outputs = {"out": self._inner_call(*args, **kwargs)}
+        finally:
+            whole.is_inside = before
+        return self.to_own(outputs, self._of_wholes(outputs))["out"]
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self._inner_forward(*args, **kwargs)
+
+
+def _has_parts(layouts: Mapping[Path, Collection[Layout]]) -> bool:
+    return any({*found} != {WHOLE} for found in layouts.values())
+
+
+def _is_watched(layer: torch.nn.Module, replaced: _SplitCall) -> bool:
+    """Whether its calls are converted already, or it is only the compiled form of the layer that it has replaced."""
+    is_compiled = layer._modules.get("_orig_mod") is replaced.module
+    return is_compiled or isinstance(getattr(layer._call_impl, "__self__", None), _SplitCall)
 
 
 def _with_parents(name: str) -> list[str]:
