@@ -309,8 +309,15 @@ def dropout(
     rows.check_apart()
     own, shape = ranks.own(rows), list(input.shape)
     shape[rows.dim] = rows.height
-    factors = func(input.new_ones(shape), p).narrow(rows.dim, own.start, len(own))
+    factors = func(_ones_in_order_of(input, shape), p).narrow(rows.dim, own.start, len(own))
     return ranks.mark(input * factors, rows)
+
+
+def _ones_in_order_of(input: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
+    """torch draws a mask in the order of the memory, and that of MultiheadAttention has positions first."""
+    order = sorted(range(input.dim()), key=lambda dim: -input.stride(dim) if all(input.stride()) else 0)
+    ones = input.new_ones([shape[dim] for dim in order])
+    return ones.movedim(tuple(range(input.dim())), order)
 
 
 def _affine(normal: torch.Tensor, weight: torch.Tensor | None, bias: torch.Tensor | None) -> torch.Tensor:

@@ -143,6 +143,22 @@ class Decoder(GPT):
         return self.head(x + self.attention(x, x, x, need_weights=False)[0])
 
 
+class Encoder(GPT):
+    """With dropout of attention weights, and with attention that cannot exchange positions for heads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.positions = self.norm = self.qkv = self.attention = None
+        self.layer = nn.TransformerEncoderLayer(8, 4, 8, dropout=0.2, batch_first=True)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        x = self.layer(self.tokens(tokens))
+        attend, heads = functional.scaled_dot_product_attention, x.unflatten(2, (4, 2)).transpose(1, 2)
+        shared = attend(heads, heads[:, :2], heads[:, 2:], dropout_p=0.2, is_causal=True, enable_gqa=True)
+        at = torch.arange(x.shape[1])
+        return self.head(attend(x, x, x, (at[:, None] - at).abs() < 5) + shared.transpose(1, 2).flatten(2))
+
+
 class ViT(nn.Module):
     """Patches are positions, behind a token of the model's own, whose vector the head takes."""
 
@@ -168,12 +184,14 @@ MODELS: dict[str, Any] = {
     "volumes": volumes,
     "gpt": GPT,
     "decoder": Decoder,
+    "encoder": Encoder,
     "vit": ViT,
 }
 OF_IMAGES: dict[str, Any] = {
     "signals": lambda x: x[..., 0],
     "volumes": lambda x: x.unflatten(-1, (4, 3)),
     "gpt": lambda x: (2 * x[:, 0, :, 0]).long().abs().clamp(max=4),
+    "encoder": lambda x: OF_IMAGES["gpt"](x),
     "decoder": lambda x: {
         "tokens": OF_IMAGES["gpt"](x),
         "attended": torch.arange(x.shape[2]) >= torch.arange(len(x))[:, None] % 4 * 5,
@@ -324,6 +342,25 @@ def test_no_rank_waits_for_one_whose_rows_a_layer_cannot_take(group: Group) -> N
             domain=group.size,
             example_inputs=(images(2, height=37),),
         )
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_gradient_of_the_inputs_is_whole_and_the_loss_cannot_take_it(group: Group) -> None:
+    torch.manual_seed(3)
+    model, inputs = Wrapped(torch.tanh).double(), images(group.size).requires_grad_()
+    targets = torch.ones_like(inputs)
+    (expected,) = torch.autograd.grad(mse(model(inputs), targets) / len(inputs), inputs)
+    optimizer = torch.optim.SGD(model.parameters())
+    hpctrain.distribute(model, optimizer, group=group, domain=group.size, example_inputs=(images(2),))
+    hpctrain.forward_backward(model, mse, inputs, targets)
+    torch.testing.assert_close(inputs.grad, expected, rtol=1e-11, atol=1e-14)
+    optimizer.step()
+
+    def penalty(outputs: torch.Tensor, _: torch.Tensor) -> torch.Tensor:
+        return torch.autograd.grad(outputs.sum(), inputs, create_graph=True)[0].square().sum()
+
+    with pytest.raises(hpctrain.ModelError, match=r"call torch\.autograd\.grad in the forward\(\) of the model"):
+        hpctrain.forward_backward(model, penalty, inputs, targets)
 
 
 @pytest.mark.mpi(min_size=2)
