@@ -108,7 +108,10 @@ def replicated() -> Replicated:
 
 
 def divided(*attributes: str) -> Divided:
-    """Attributes of a layer that are divided by the number of ranks, e.g. its number of heads."""
+    """Attributes of a layer that are divided by the number of ranks, e.g. its number of heads.
+
+    For a torch.nn.MultiheadAttention, `divided("num_heads")` also divides its weights, by heads.
+    """
     return Divided(attributes)
 
 

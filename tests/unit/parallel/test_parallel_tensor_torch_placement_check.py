@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from support.lora import PeftModel
 from torch.nn.functional import scaled_dot_product_attention
 
 from hpctrain import check_placements, classes, column, cross_entropy, deferred_init, divided, replicated, row, split
@@ -397,6 +399,42 @@ def test_attention_of_torch_is_divided_by_heads(placements: dict[str, Any]) -> N
 def test_other_placements_of_attention_are_refused_with_the_right_one(placements: dict[str, Any]) -> None:
     with pytest.raises(ModelError, match=r'MultiheadAttention.* use \{"attention": divided\("num_heads"\)\}'):
         check(Attending(), placements)
+
+
+@pytest.mark.parametrize("batch_first", [False, True])
+def test_dropout_of_attention_has_the_masks_of_one_process(batch_first: bool) -> None:
+    layer = torch.nn.TransformerEncoderLayer(WIDTH, HEADS, dim_feedforward=WIDTH, dropout=0.3, batch_first=batch_first)
+    placements = {"self_attn": divided("num_heads"), "linear1": column(), "linear2": row()}
+    assert len(check(layer, placements, tensor=3)) == 6
+    attending = Attending()
+    attending.attention.dropout = 0.3  # with weights
+    assert len(check(attending, {"attention": divided("num_heads")})) == 3
+
+
+def perceptron() -> torch.nn.Module:
+    names = "expansion", "contraction", "head"
+    return torch.nn.Sequential(OrderedDict((name, torch.nn.Linear(WIDTH, WIDTH)) for name in names))
+
+
+def test_lora_is_divided_with_its_layer() -> None:
+    model = PeftModel(perceptron(), ["expansion", "contraction", "head"], dropout=0.3)
+    shapes = check(model, {"expansion": column(), "contraction": row(), "head": classes()})
+    assert {name.removeprefix("base_model.model."): shapes[name] for name in shapes if "lora" in name} == {
+        "expansion.lora_B.default.weight": (WIDTH // 2, 2),
+        "contraction.lora_A.default.weight": (2, WIDTH // 2),
+        "head.lora_B.default.weight": (WIDTH // 2, 2),
+    }
+    inner = {"*.expansion.base_layer": column(), "*.expansion.lora_B.default": column(), "*.contraction": row()}
+    assert check(model, inner).items() <= shapes.items()
+
+
+def test_other_adapters_and_wrong_names_are_refused_without_the_wrappers() -> None:
+    model = PeftModel(perceptron(), ["expansion"])
+    with pytest.raises(ModelError, match='no layer of the model is called "expansoin"; did you mean "expansion"'):
+        check(model, {"expansoin": column()})
+    model.get_base_model().expansion.lora_variant["default"] = "dora"
+    with pytest.raises(ModelError, match=r"does not support the adapter of .*expansion.* \(without use_dora\)"):
+        check(model, {"expansion": column(), "contraction": row()})
 
 
 @pytest.mark.parametrize("lengths", [[7, 7], [7, 4]], ids=["whole", "padded"])
