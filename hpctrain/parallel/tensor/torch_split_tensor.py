@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
 
+from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.parallel.tensor.torch_cut import Cut
@@ -59,6 +60,7 @@ class SplitTensor(TensorPart):
     def mark_weight(cls, tensor: torch.Tensor, cut: Cut, name: str) -> None:
         """Make a parameter or buffer, which has this rank's part, a `SplitTensor`."""
         cls.mark(tensor, _cut=cut, _label=f'"{name}"')
+        torch.nn.Parameter.data = _GUARDED_DATA  # type: ignore[assignment]
         hooks = tensor._backward_hooks or {}
         for key, hook in hooks.items():
             if is_users(hook):
@@ -164,7 +166,7 @@ class SplitTensor(TensorPart):
             return None
         in_place = name.startswith("__i") or (not name.startswith("__") and name.endswith("_")) or kwargs.get("inplace")
         has_graph = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        # Other results are whole, because torch has no way to tell us of `other.data = result`.
+        # Other results, such as copies and masks, are ordinary tensors, which one rank can use alone.
         if not (tensors[0] is self if in_place else has_graph):
             return None
 
@@ -199,6 +201,20 @@ class SplitTensor(TensorPart):
         own = reduce(unmarked(self), *args[1:], **options)
         total = reduce(of_ranks.gather(own.reshape(1), f"{name} of {self._label}"), *args[1:], **options)
         return total / self.numel() if name == "mean" else total
+
+
+def _set_data(parameter: torch.Tensor, values: torch.Tensor) -> None:
+    """In `parameter.data = values` torch only asks the class of the parameter, which would silently become a part."""
+    if isinstance(values, SplitTensor) and not isinstance(parameter, TensorPart):
+        raise ModelError(
+            f"another parameter cannot share the memory of {values._label}, of which each rank has a part: instead "
+            "of `other.data = p.data` write `other.data.copy_(p.data)`, on all ranks"
+        )
+    _DATA.__set__(parameter, values)
+
+
+_DATA: Any = torch._C.TensorBase.data
+_GUARDED_DATA = property(_DATA.__get__, _set_data)
 
 
 class SplitView(TensorPart):

@@ -512,7 +512,7 @@ def _is_same_everywhere(tensor: torch.Tensor, group: Group, label: str) -> bool:
     require_in_step(group, label)
     with torch._C._DisableFuncTorch(), torch._C.DisableTorchFunction():
         values = torch.func.debug_unwrap(tensor).detach().reshape(-1).real.float().nan_to_num(0, 0, 0)
-        factors = torch.arange(len(values), device=values.device).cos()
+        factors = torch.arange(len(values), device=values.device, dtype=values.dtype).cos()
         own = np.array([len(values), float(values.norm()), float(values @ factors)])
     largest, smallest = group.all_reduce(np.stack([own, -own]), Op.MAX) * [[1], [-1]]
     return bool(largest[0] == smallest[0] and max(largest[1:] - smallest[1:]) <= 1e-4 * largest[1])
