@@ -272,51 +272,12 @@ def test_gradients_that_are_sharded_cannot_be_read(nodes: Group) -> None:
 
 
 @pytest.mark.mpi(min_size=2)
-def test_weights_that_are_not_here_cannot_be_read(apart: Group) -> None:
-    """What needs no numbers may be asked of them, and inside `consensus` they are there."""
-    model = make_model()
-    expected = copy.deepcopy(model)
-    optimizer = OPTIMIZERS["sgd"](model.parameters())
-    hpctrain.distribute(model, optimizer, group=apart, shard="parameters", read_gradients=False)
-    refused = pytest.raises(hpctrain.ModelError, match=r'the weights "0\.weight" are not here.* hpctrain\.consensus')
-    weight = model[0].weight
-    reads = [
-        lambda: weight.sum(),
-        lambda: weight.data,
-        lambda: weight[0, 0] + 1,
-        lambda: torch.stack([weight, weight]),
-        lambda: weight.numpy(force=True),
-        lambda: torch.nn.init.zeros_(weight),
-        lambda: copy.deepcopy(model),
-        lambda: repr(weight),
-        model.float,
-        model.state_dict,
-    ]
-    for step in range(2):
-        for read in reads:
-            with refused:
-                read()
-        with pytest.raises(RuntimeError, match=r'"0\.weight" are not here.* load them before hpctrain\.distribute'):
-            model.load_state_dict(expected.state_dict())
-        assert (weight.shape, weight.numel(), len(weight), weight.dtype) == ((31, 5), 155, 31, torch.float64)
-        assert isinstance(weight, torch.nn.Parameter)
-        assert weight.requires_grad
-        with hpctrain.consensus(model):
-            state = model.state_dict()
-            assert all(type(parameter) is torch.nn.Parameter for parameter in model.parameters())
-        if step == 0:
-            torch.testing.assert_close(state, expected.state_dict(), rtol=0, atol=0)
-            train(apart, model, optimizer, range(3))
-    torch.testing.assert_close(state, serial("sgd", 3)[0].state_dict(), rtol=1e-11, atol=1e-12)
-
-
-@pytest.mark.mpi(min_size=2)
 def test_ranks_that_use_different_modules_are_told(apart: Group) -> None:
     """Each would get a mixture of the weights of both."""
     model = torch.nn.ModuleList(torch.nn.Linear(5, 5) for _ in range(2))
     distribute(apart, model, torch.optim.SGD(model.parameters()), "parameters", bucket_bytes=100)
     with pytest.raises(
-        hpctrain.ModelError, match=r'uses the weights "[01]\.weight", while another rank uses "[01]\.weight"'
+        hpctrain.ModelError, match=r'uses the weights "[01]\.bias", while another rank uses "[01]\.bias"'
     ):
         model[apart.rank % 2](torch.ones(1, 5))
 

@@ -223,8 +223,6 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
     assert sum(its.grad is not None for its in model.parameters()) <= 1  # the placeholder, until zero_grad()
     if shard == "parameters":
         assert all(its.untyped_storage().nbytes() <= its.itemsize for its in model.parameters())
-        with pytest.raises(hpctrain.ModelError, match=r"are not here: with .* each rank keeps a part"):
-            optimizer.param_groups[0]["params"][0].sum()
     weights = dict(serial[0].named_parameters())
     with hpctrain.consensus(model):
         for name, parameter in model.named_parameters():

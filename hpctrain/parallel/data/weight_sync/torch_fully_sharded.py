@@ -1,71 +1,73 @@
-"""Sharded weights of a torch module, gathered only while its layers use them (ZeRO stage 3).
+"""Sharded weights of a torch module, gathered only while operations use them (ZeRO stage 3).
 
-    forward    gather bucket 3 | module of 3 | module of 2 ...        backward   gather bucket 0 | module of 0 ...
-    background                   gathers 2     gathers 1 ...          background                   gathers 1 ...
-                                               bucket 3 freed                                      bucket 0 freed, its
-                                                                                                   gradients have left
+    forward    gather bucket 3 | layers of 3 | layers of 2 ...        backward   layers of 0 | layers of 1 ...
+    background                   gathers 2     gathers 1 ...          background gathers 1     gathers 2 ...
 
-Between uses a rank only stores its own part. Parameters always remain views of their buckets: only the storage is
-freed, so tensors saved by autograd are valid again after the bucket has been gathered. In the forward pass a bucket is
-freed when another one is needed and no active module uses it; in the backward pass when all its gradients are there.
-While a module computes, the next bucket, as in the previous pass, is gathered in the background.
+Between uses a rank only stores its own part. Parameters are `ShardedTensor`s, which ask for their values. The first
+use of a weight gathers the buckets of its module, and drops all others but the newest one and those of enclosing
+modules. The bucket that came next the last time is gathered in the background. Nothing is kept beyond a backward pass
+or a step. A dropped bucket is freed with its last reference, so no tensor ever has freed memory.
 
-All ranks must use their modules in the same order, and make every pass, even without samples.
+All ranks must use their modules in the same order, and make every pass, even without samples. They compare which
+bucket they need in a collective of their group, so a rank that reads weights alone meets whatever the others call next.
 
-Bytes sent per rank and pass: 2 (p-1)/p of the weights, once for forward and once for backward.
+Bytes sent per rank and pass: at most 2 (p-1)/p of the weights, once for forward and once for backward.
 
 Rajbhandari, Rasley, Ruwase and He, "ZeRO: memory optimizations toward training trillion parameter models", SC 2020,
-section 5.3; freed storage as in Zhao et al., "PyTorch FSDP", VLDB 2023, section 4.
+section 5.3.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from itertools import chain
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 import torch
-from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.library import bits_of, library_of, stream_of
+from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import Task
 from hpctrain.comm.communicator import Steps
+from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.segments import segments
-from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage, take_over_changes
+from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
-from hpctrain.parallel.data.weight_sync.torch_absent import AbsentParameter, free, materialize
+from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
+from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedWeight
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.parallel.torch_part import plain
+
+_START = -1, -1  # in the place of the last two buckets, before the first of a pass
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):
-    """Implements `WeightSync` and `WeightsOnDemand`, with memory that is freed between uses."""
+    """Implements `WeightSync`, `WeightsOnDemand` and `WeightSource`."""
 
     passes_are_collective = True
 
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group, shards)
         self._channel = group.nodes.channel()
-        self._weights: Sequence[torch.Tensor] = []
-        self._own: Sequence[torch.Tensor] = []
-        self._there: set[int] = set()  # gathered buckets
-        self._at_work: Counter[int] = Counter()  # for each bucket, number of modules in their forward pass
-        self._waits_for_gradients: set[int] = set()  # buckets still needed in backward
-        self._gathered: list[int] = []  # buckets gathered in this pass, in order
-        self._expected: list[int] = []  # buckets gathered in the previous pass
-        self._coming: tuple[int, Task[np.ndarray]] | None = None
-        self._holds_all = False
-        self._handles: list[RemovableHandle] = []  # hooks
-        self._views: Sequence[
-            Sequence[tuple[ParameterPlace, torch.Tensor, str]]
-        ] = []  # for each bucket, its named parameters
+        self._places: Sequence[ParameterPlace] = []
+        self._names: Sequence[str] = []
+        self._parameters: Sequence[ParameterSwitch] = []
+        self._weights: Sequence[torch.Tensor] = []  # for length, dtype and device of each bucket: without memory
+        self._own: Sequence[OwnedPart] = []
+        self._needed: Sequence[Sequence[int]] = []  # for each parameter, the buckets of its module
+        self._kept: Sequence[set[int]] = []  # these, and those of the modules around it
+        self._whole: dict[int, torch.Tensor] = {}  # gathered buckets
+        self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
+        self._last = _START  # the last two buckets that were gathered
+        self._next: dict[tuple[int, int], int] = {}  # which one has followed them
+        self._coming: tuple[int, Task[torch.Tensor]] | None = None
+        self._is_ordinary = False  # whether parameters are ordinary tensors with all their values
 
     @property
     def on_demand(self) -> WeightsOnDemand:
@@ -79,179 +81,192 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         weights: Sequence[torch.Tensor],
         own: Sequence[torch.Tensor],
     ) -> None:
-        """Uses hooks of modules."""
-        self._weights, self._own = weights, own
-        names = {parameter: name for name, parameter in model.named_parameters()}
-        self._views = [
-            [(place, place.parameter.data, names[place.parameter]) for place in places if place.bucket == number]
-            for number in range(len(weights))
+        """Makes the parameters `ShardedTensor`s."""
+        self._places, self._weights = places, weights
+        self._own = [
+            OwnedPart(part, self._shards.owned(len(whole), whole.itemsize).start)
+            for part, whole in zip(own, weights, strict=True)
         ]
-        self._there = set(range(len(weights)))
-        self._free(self._there)
-        self._handles += self._hook_modules(model, places)
+        names = {parameter: name for name, parameter in model.named_parameters()}
+        self._names = [names[place.parameter] for place in places]
+        self._needed, self._kept = _buckets_of_modules(model, places)
+        self._parameters = [
+            ParameterSwitch(place.parameter, ShardedWeight(self, index, self._names[index]))
+            for index, place in enumerate(places)
+        ]
+        for bucket in weights:
+            bucket.untyped_storage().resize_(0)
 
-    def _hook_modules(self, model: torch.nn.Module, places: Sequence[ParameterPlace]) -> list[RemovableHandle]:
-        """Add hooks to every module with parameters."""
-        buckets_of = {place.parameter: place.bucket for place in places}
-        handles = []
-        for module in model.modules():
-            numbers = {buckets_of[p] for p in module.parameters(recurse=False) if p in buckets_of}
-            if numbers:
-                handles += _hook(module, self, sorted(numbers, reverse=True))
-        return handles
+    def read(self, index: int) -> torch.Tensor:
+        """Gathers the buckets of its module, unless they are here."""
+        place = self._places[index]
+        if self._is_ordinary:  # asked by a view that was made earlier
+            with plain():
+                return place.parameter.detach().view(-1)
+        for number in self._needed[index]:
+            if number not in self._whole or self._is_outdated(number):
+                self._fetch(number, index)
+        return self._whole[place.bucket][place.start : place.stop]
 
-    def enter(self, numbers: Sequence[int]) -> None:
-        """The forward pass of a module starts: it needs these buckets."""
-        self._at_work.update(numbers)
-        self._use(numbers)
+    def _is_outdated(self, number: int) -> bool:
+        """Whether the parts of a bucket were changed since its gather, as by loading a checkpoint."""
+        return self._versions[number] != self._own[number].weights._version
 
-    def leave(self, numbers: Sequence[int]) -> None:
-        """The forward pass of a module ends."""
-        self._at_work.subtract(numbers)
+    def write(self, index: int, values: torch.Tensor) -> None:
+        """Raises ModelError, on all ranks, unless all have made the same change."""
+        if self._is_ordinary:
+            return
+        place = self._places[index]
+        checksum = crc32(values.cpu().view(torch.uint8).numpy().data)
+        if self._coming is not None and self._coming[0] == place.bucket:
+            self._settle()
+        whole = self._whole.pop(place.bucket, None)  # it is only valid again if the change is
+        self._agree(index, checksum)
+        self._take_over(place, values)
+        if whole is not None:
+            if whole[place.start : place.stop].data_ptr() != values.data_ptr():  # gathered again since the read
+                whole[place.start : place.stop] = values
+            self._whole[place.bucket] = whole
+            self._versions[place.bucket] = self._own[place.bucket].weights._version
 
-    def enter_backward(self, numbers: Sequence[int]) -> None:
-        """The backward pass of a module starts."""
-        self._waits_for_gradients.update(numbers)
-        self._use(numbers)
+    def _take_over(self, place: ParameterPlace, values: torch.Tensor) -> None:
+        """Keep the changes that these 1-D values of a parameter have in the part of this rank."""
+        own = self._own[place.bucket]
+        elements = own.within(place)
+        if elements.start < elements.stop:
+            take_over_changes(own.of(elements), values[elements.start - place.start : elements.stop - place.start])
 
-    def leave_backward(self, number: int) -> None:
-        """All gradients of a bucket are complete."""
-        self._waits_for_gradients.discard(number)
-        self._at_work.pop(number, None)  # a module that was computed again for them may not finish
+    def release(self) -> None:
+        """Drops all gathered buckets."""
+        self._settle()
+        self._whole.clear()
+        self._next.pop(self._last, None)
+        self._last = _START
 
     def end_pass(self) -> None:
-        """Frees the buckets that are still whole."""
-        self._settle()  # weights gathered before a step are outdated after it
-        self._waits_for_gradients.clear()
-        self._at_work.clear()
-        self._free(self._there)
-        self._expected, self._gathered = self._gathered, []
+        """Drops all gathered buckets."""
+        self.release()
 
-    def _use(self, numbers: Sequence[int]) -> None:
-        if self._holds_all:
-            return
-        needed = self._waits_for_gradients | set(+self._at_work)
-        self._free(self._there - needed)
-        for number in numbers:
-            if number not in self._there:
-                with self._group.calls.piece("gather of weights"):
-                    self._fill(number, self._fetched(number))
-                self._gathered.append(number)
-        self._look_ahead()
+    def leave_backward(self, number: int) -> None:
+        """Does nothing: the next gather drops the bucket."""
 
-    def _fetched(self, number: int) -> np.ndarray:
-        """The whole bucket, gathered now or earlier."""
-        if self._coming is not None and self._coming[0] == number:
+    def before_step(self) -> None:
+        """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
+        self.release()
+
+    def _fetch(self, number: int, index: int) -> None:
+        """Gather a bucket for the parameter `index`, and start to gather the one that has followed it the last time."""
+        kept = {*self._kept[index], self._last[1]}
+        self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
+        with self._group.calls.purpose("gather of weights"):
+            self._agree(index, bucket=number)
+            if self._coming is None or self._coming[0] != number or self._is_outdated(number):
+                self._settle()
+                self._coming = number, self._gather(number)
             (_, gathering), self._coming = self._coming, None
-            return gathering.wait()
-        self._settle()
-        return self._gather(number).wait()
+            with self._group.calls.piece("gather of weights"):
+                self._whole[number] = gathering.wait().to(self._weights[number].device)
+        self._next[self._last] = number
+        self._last = self._last[1], number
+        if (expected := self._next.get(self._last)) is not None:
+            self._coming = expected, self._gather(expected)
 
-    def _look_ahead(self) -> None:
-        """Start to gather the next bucket of the previous pass, as long as both passes use the same order."""
-        place = len(self._gathered)
-        if self._coming is not None or self._gathered != self._expected[:place] or place >= len(self._expected):
-            return
-        number = self._expected[place]
-        self._coming = number, self._gather(number)
+    def _agree(self, index: int, checksum: int = -1, bucket: int = -1) -> None:
+        """Raise ModelError unless all ranks gather this `bucket`, or give a parameter values with this `checksum`."""
+        name = self._names[index]
+        own = np.array([bucket, index, checksum])
+        try:
+            largest, inverted_smallest = self._group.all_reduce(np.stack([own, ~own]), Op.MAX)
+        except DifferentCallsError as error:
+            raise ModelError(
+                f'this rank uses the weights "{name}", but other ranks do not. With parallel.shard=parameters each has '
+                "a part of them: do the same on all ranks, as in `norm = p.norm()` before `if rank == 0: print(norm)`, "
+                "or do it inside `with hpctrain.consensus(model):`, which all ranks enter"
+            ) from error
+        differs = largest != ~inverted_smallest
+        if differs[0] or (bucket < 0 and differs[1]):
+            other = self._names[largest[1] if largest[1] != index else ~inverted_smallest[1]]
+            raise ModelError(
+                f'this rank uses the weights "{name}", while another rank uses "{other}": with '
+                "parallel.shard=parameters all ranks must use the same modules in the same order. If layers are "
+                "skipped at random, use the same random numbers on all ranks, or use shard=gradients. To read weights "
+                "on one rank, do it inside `with hpctrain.consensus(model):`, which all ranks enter"
+            )
+        if differs[2]:
+            raise ModelError(
+                f'ranks have made different changes to the weights "{name}", which stay as they were: make the same '
+                "change on all ranks, and call torch.manual_seed() with one seed before a random one"
+            )
 
     def _settle(self) -> None:
-        """Discard a bucket that was gathered in advance and is not used, because this pass uses another order."""
+        """Discard a bucket that was gathered in advance and is not used."""
         if self._coming is not None:
-            self._coming[1].wait()
-            self._coming = None
+            (_, gathering), self._coming = self._coming, None
+            with self._group.calls.piece("gather of weights"):
+                gathering.wait()
 
-    def _gather(self, number: int) -> Task[np.ndarray]:
-        """Start to gather a bucket. Only one at a time, because all use one channel."""
-        return self._group.worker.start(self._gather_steps(number, stream_of(self._own[number])))
+    def _gather(self, number: int) -> Task[torch.Tensor]:
+        """Start to gather a bucket into host memory. Only one at a time, because all use one channel."""
+        like = self._weights[number]
+        with torch.inference_mode(False):  # it may be used and changed outside of this mode
+            whole = torch.empty(len(like), dtype=like.dtype, device="cpu")
+        own = self._own[number].weights
+        self._versions[number] = own._version
+        return self._group.worker.start(self._gather_steps(whole, own, stream_of(own)))
 
-    def _gather_steps(self, number: int, on_stream: Callable[[], AbstractContextManager[Any]]) -> Steps[np.ndarray]:
-        """Gather the whole bucket, as bits without arithmetic."""
-        weights, own = self._weights[number], self._own[number]
+    def _gather_steps(
+        self, whole: torch.Tensor, own: torch.Tensor, on_stream: Callable[[], AbstractContextManager[Any]]
+    ) -> Steps[torch.Tensor]:
+        """Fill `whole` with the parts of all ranks, as bits without arithmetic."""
+        buffer = bits_of(whole).numpy()
+        cuts = self._shards.all_owned(len(whole), whole.itemsize)
         with on_stream():
-            mine = bits_of(own.to(weights.dtype))
-            part = library_of(mine).to_host(mine)
-        buffer = np.empty(len(weights), part.dtype)
-        cuts = self._shards.all_owned(len(weights), weights.itemsize)
-        buffer[cuts[self._group.rank]] = part
-        numbers = np.full(self._group.size, number)  # the bucket that each rank gathers
-        blocks = [[numbers[rank : rank + 1], *segments(buffer[cut])] for rank, cut in enumerate(cuts)]
-        yield from all_gather_steps(self._channel, blocks)
-        for other in numbers[numbers != number].tolist():
-            raise ModelError(
-                f'this rank uses the weights "{self._views[number][0][2]}", while another rank uses '
-                f'"{self._views[other][0][2]}": with parallel.shard=parameters all ranks must use the same modules '
-                "in the same order. If layers are skipped at random, use the same random numbers on all ranks, or "
-                "use shard=gradients"
-            )
-        return buffer
+            mine = bits_of(own.to(whole.dtype))
+            buffer[cuts[self._group.rank]] = library_of(mine).to_host(mine)
+        yield from all_gather_steps(self._channel, [segments(buffer[cut]) for cut in cuts])
+        return whole
 
-    @torch.no_grad()
-    def _fill(self, number: int, buffer: np.ndarray) -> None:
-        weights = self._weights[number]
-        weights.untyped_storage().resize_(len(weights) * weights.itemsize)
-        bits_of(weights).copy_(torch.from_numpy(buffer))
-        for place, *_ in self._views[number]:
-            materialize(place.parameter)
-        self._there.add(number)
-
-    def _free(self, numbers: set[int]) -> None:
-        for number in numbers:
-            self._weights[number].untyped_storage().resize_(0)
-            for place, _, name in self._views[number]:
-                free(place.parameter, name)
-        self._there = self._there - numbers
+    def _gather_all(self) -> dict[int, torch.Tensor]:
+        """One bucket goes to the device while the next one is received."""
+        self.release()
+        whole = {}
+        coming = self._gather(0)
+        for number, like in enumerate(self._weights):
+            on_host = coming.wait()
+            if number + 1 < len(self._weights):
+                coming = self._gather(number + 1)
+            whole[number] = on_host.to(like.device)
+        return whole
 
     @contextmanager
     def materialized(self) -> Iterator[None]:
-        """Context in which all weights are whole, and each rank may compute alone. All ranks.
+        """Context in which parameters are ordinary tensors, and each rank may compute alone. All ranks.
 
         If all ranks change them there, each keeps the changes of its own part.
         """
-        if self._holds_all:
+        if self._is_ordinary:
             yield
             return
-        self._settle()
-        self._free(self._there)
-        self._gathered.clear()
-        # In separate memory: if user code creates a NumPy view of them, torch can no longer free the storage.
-        whole = [self._whole(number) for number in range(len(self._weights))]
-        for weights, views in zip(whole, self._views, strict=True):
-            for place, *_ in views:
-                place.parameter.data = in_own_storage(weights[place.start : place.stop].view(place.parameter.shape))
-                materialize(place.parameter)
-        self._holds_all = True
+        whole = self._gather_all()
+        for place, parameter in zip(self._places, self._parameters, strict=True):
+            parameter.unshard(in_own_storage(whole[place.bucket][place.start : place.stop].view(parameter.shape)))
+        del whole
+        self._is_ordinary = True
         try:
             yield
         finally:
-            self._holds_all = False
-            self._at_work.clear()
-            self._take_over()
-            for place, view, name in chain.from_iterable(self._views):
-                place.parameter.data = view
-                free(place.parameter, name)
+            self._is_ordinary = False
+            for place, parameter in zip(self._places, self._parameters, strict=True):
+                with plain():
+                    self._take_over(place, place.parameter.detach().reshape(-1))
+                parameter.shard()
 
     def unwatch(self) -> None:
-        """Removes the hooks, and restores the class of the parameters."""
-        self._settle()
-        for handle in self._handles:
-            handle.remove()
-        for place, *_ in chain.from_iterable(self._views):
-            if isinstance(place.parameter, AbsentParameter):
-                materialize(place.parameter)
-
-    def _take_over(self) -> None:
-        for number, (weights, own) in enumerate(zip(self._weights, self._own, strict=True)):
-            cut = self._shards.all_owned(len(weights), weights.itemsize)[self._group.rank]
-            for place, *_ in self._views[number]:
-                start, stop = max(place.start, cut.start), min(place.stop, cut.stop)
-                if start < stop:
-                    shown = place.parameter.data.reshape(-1)[start - place.start : stop - place.start]
-                    take_over_changes(own[start - cut.start : stop - cut.start], shown)
-
-    def _whole(self, number: int) -> torch.Tensor:
-        like, buffer = self._weights[number], self._gather(number).wait()
-        return torch.from_numpy(buffer).view(like.dtype).to(like.device)
+        """Makes the parameters ordinary tensors."""
+        self.release()
+        for place, parameter in zip(self._places, self._parameters, strict=True):
+            parameter.unshard(self._weights[place.bucket].new_empty(parameter.shape))
+        self._parameters, self._own, self._is_ordinary = [], [], True
 
 
 class TorchWeightsForStep(TorchWeightsOnDemand):
@@ -265,46 +280,39 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
 
     passes_are_collective = False
 
-    def _hook_modules(self, model: torch.nn.Module, places: Sequence[ParameterPlace]) -> list[RemovableHandle]:
-        """Does nothing: modules need no hooks."""
-        return []
-
-    def leave_backward(self, number: int) -> None:
-        """Does nothing: other micro-batches need them."""
-
     def end_pass(self) -> None:
         """Does nothing: other micro-batches need them."""
 
     @contextmanager
     def gathered(self) -> Iterator[None]:
-        """One bucket is unpacked while the next one is received."""
-        if self._holds_all:
+        """Gathers all buckets."""
+        if self._is_ordinary:
             yield
             return
         with self._group.calls.piece("gather of a stage's weights"):
-            coming = self._gather(0)
-            for number in range(len(self._weights)):
-                buffer = coming.wait()
-                if number + 1 < len(self._weights):
-                    coming = self._gather(number + 1)
-                self._fill(number, buffer)
+            self._whole = self._gather_all()
         try:
             yield
         finally:
-            self._free(self._there)
+            self.release()
 
 
-def _hook(module: torch.nn.Module, sync: TorchWeightsOnDemand, numbers: Sequence[int]) -> list[RemovableHandle]:
-    def before_forward(*_: Any) -> None:
-        sync.enter(numbers)
+def _buckets_of_modules(
+    model: torch.nn.Module, places: Sequence[ParameterPlace]
+) -> tuple[list[list[int]], list[set[int]]]:
+    """For each parameter: the buckets of its module, in the order of forward; and also those of enclosing modules.
 
-    def before_backward(_: torch.Tensor) -> None:
-        sync.enter_backward(numbers)
-
-    def after_forward(_: torch.nn.Module, inputs: Any, outputs: Any) -> None:
-        sync.leave(numbers)
-        for tensor in tensors_in(outputs):
-            if tensor.requires_grad:
-                tensor.register_hook(before_backward)  # type: ignore[no-untyped-call]
-
-    return [module.register_forward_pre_hook(before_forward), module.register_forward_hook(after_forward)]
+    A module may use its weights any number of times, as a recurrent layer does, also another number on each rank.
+    """
+    index_of = {place.parameter: index for index, place in enumerate(places)}
+    needed: list[list[int]] = [[] for _ in places]
+    kept: list[set[int]] = [set() for _ in places]
+    around: dict[str, set[int]] = {}
+    for name, module in model.named_modules(remove_duplicate=False):
+        indices = [index_of[parameter] for parameter in module.parameters(recurse=False) if parameter in index_of]
+        numbers = {places[index].bucket for index in indices}
+        around[name] = numbers | around.get(name.rpartition(".")[0], set())
+        for index in indices:
+            needed[index] = needed[index] or sorted(numbers, reverse=True)
+            kept[index] |= around[name]
+    return needed, kept

@@ -1,0 +1,304 @@
+"""shard="parameters" where ranks do not share memory: a weight gathers itself for any use, and for no longer."""
+
+from __future__ import annotations
+
+import copy
+import io
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from support.saved_state import SavedState
+from torch import nn
+from torch.func import functional_call, grad, jacfwd, jacrev, vmap
+from torch.utils.checkpoint import checkpoint
+
+import hpctrain
+from hpctrain import Group
+from hpctrain.parallel.registry import synchronizer_of
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WIDTH = 6
+Loss = Callable[[Any, torch.Tensor], torch.Tensor]
+
+
+def layers(wrap: Callable[[nn.Module], nn.Module] = lambda layer: layer, in_place: bool = False) -> nn.Sequential:
+    activation = nn.ELU(inplace=in_place)
+    return nn.Sequential(*(module for _ in range(4) for module in (wrap(nn.Linear(WIDTH, WIDTH)), activation)))
+
+
+def encoder() -> nn.Sequential:
+    return nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 2, 9, dropout=0.0, batch_first=True) for _ in range(2)))
+
+
+def squares(model: Any, inputs: torch.Tensor) -> torch.Tensor:
+    return (model(inputs) - inputs).square().mean()
+
+
+def made(
+    group: Group | None, make: Callable[[], nn.Module] = layers, bucket_bytes: int = 100
+) -> tuple[Any, torch.optim.Optimizer]:
+    """With a group: distributed, by default with a bucket for each parameter."""
+    torch.manual_seed(0)
+    model = make().double()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    if group:
+        settings = {"shard": "parameters", "read_gradients": False, "bucket_bytes": bucket_bytes}
+        hpctrain.distribute(model, optimizer, group=group, **settings)
+    return model, optimizer
+
+
+def batch(group: Group | None = None) -> torch.Tensor:
+    inputs = torch.randn(12, 3, WIDTH, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
+    return inputs[group.rank :: group.size] if group else inputs
+
+
+def check(
+    group: Group,
+    make: Callable[[], nn.Module] = layers,
+    loss: Loss = squares,
+    before_step: Callable[[Any], object] = id,
+    after_step: Callable[[Any], object] = id,
+    prepare: Callable[[Any], Any] = lambda model: model,
+    bucket_bytes: int = 100,
+) -> None:
+    """Three steps give the weights of one process."""
+    models = []
+    for ranks in (None, group):
+        model, optimizer = made(ranks, make, bucket_bytes)
+        called = prepare(model) if ranks else model
+        for _ in range(3):
+            optimizer.zero_grad()
+            loss(called, batch(ranks)).backward()
+            before_step(model)
+            optimizer.step()
+            after_step(model)
+        models.append(model)
+    with hpctrain.consensus(models[1]):
+        torch.testing.assert_close([*models[1].parameters()], [*models[0].parameters()], rtol=1e-10, atol=1e-12)
+
+
+MODELS: dict[str, Callable[[], nn.Module]] = {
+    "in place": lambda: layers(in_place=True),
+    "attention": encoder,
+    "spectral_norm": lambda: layers(nn.utils.spectral_norm),
+    "weight_norm": lambda: layers(nn.utils.parametrizations.weight_norm),
+    "orthogonal": lambda: layers(nn.utils.parametrizations.orthogonal),
+}
+
+
+@pytest.mark.many_cases
+@pytest.mark.parametrize("bucket_bytes", [100, 700, 10**6])
+@pytest.mark.parametrize("name", MODELS)
+def test_modules_that_use_weights_of_others(apart: Group, name: str, bucket_bytes: int) -> None:
+    check(apart, MODELS[name], bucket_bytes=bucket_bytes)
+
+
+def physics(model: Any, inputs: torch.Tensor) -> torch.Tensor:
+    outputs = model(inputs.requires_grad_())
+    (rates,) = torch.autograd.grad(outputs.sum(), inputs, create_graph=True)
+    return (rates + outputs).square().mean()
+
+
+def adapted(model: Any, inputs: torch.Tensor) -> torch.Tensor:
+    """The loss of each sample after a step of its own."""
+
+    def loss(weights: dict[str, torch.Tensor], sample: torch.Tensor) -> torch.Tensor:
+        return squares(lambda x: functional_call(model, weights, x), sample)
+
+    weights = dict(model.named_parameters())
+    gradients = vmap(grad(loss), (None, 0))(weights, inputs)
+    return vmap(loss)({name: weights[name] - gradients[name] for name in weights}, inputs).mean()
+
+
+LOSSES: dict[str, Loss] = {
+    "second derivatives": physics,
+    "jacrev": lambda model, x: vmap(jacrev(model))(x).square().mean(),
+    "jacfwd": lambda model, x: vmap(jacfwd(model))(x).square().mean(),
+    "functional_call": adapted,
+    "penalty": lambda model, x: squares(model, x) + sum(p.norm() for p in model.parameters()),
+    "tied": lambda model, x: (model(x) @ model[0].weight.T[:, 1:]).square().mean(),
+    "checkpoint": lambda model, x: squares(model[4:], checkpoint(model[:4], x, use_reentrant=False)),
+    "reentrant": lambda model, x: squares(model[4:], checkpoint(model[2:4], model[:2](x), use_reentrant=True)),
+}
+
+
+@pytest.mark.many_cases
+@pytest.mark.parametrize("name", LOSSES)
+def test_losses(apart: Group, name: str) -> None:
+    check(apart, loss=LOSSES[name])
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_what_is_gathered_before_a_step_is_not_used_after_it(apart: Group, mode: Any) -> None:
+    def log(model: Any) -> None:
+        with mode():
+            model(batch())
+            model[0].weight.reshape(-1).to("cpu").sum()
+
+    check(apart, before_step=log, after_step=log, bucket_bytes=700)
+
+
+def test_what_is_gathered_before_a_checkpoint_is_loaded_is_not_used_after_it(apart: Group) -> None:
+    model, optimizer = made(apart, bucket_bytes=700)
+    saved, first = SavedState.of(apart, synchronizer_of(model, "")), model(batch())
+    first.sum().backward()
+    optimizer.step()
+    assert not torch.equal(model(batch()), first)
+    synchronizer_of(model, "").load_full_state(saved)
+    assert torch.equal(model(batch()), first)
+
+
+@pytest.mark.parametrize("bucket_bytes", [100, 10**6])
+def test_weights_are_changed_between_steps(apart: Group, bucket_bytes: int) -> None:
+    def change(model: Any) -> None:
+        for parameter in model.parameters():
+            parameter.data.clamp_(-0.3, 0.3)
+        model[0].weight.data[1] = 0
+        model[2].weight.data = model[2].weight.data * 0.9
+        torch.manual_seed(2)
+        model[4].reset_parameters()
+        with torch.no_grad():
+            torch._foreach_mul_([*model.parameters()], 0.9)
+            torch.add(model[0].bias, model[4].bias, out=model[6].bias)
+
+    check(apart, after_step=change, bucket_bytes=bucket_bytes)
+
+
+def test_a_module_may_use_its_weights_more_often_on_one_rank(apart: Group) -> None:
+    (model, _), (alone, _) = (made(ranks, lambda: nn.LSTM(WIDTH, WIDTH, 2)) for ranks in (apart, None))
+    inputs = batch()[: 1 + 2 * apart.rank]
+    outputs = model(inputs)[0]
+    outputs.sum().backward()
+    torch.testing.assert_close(outputs, alone(inputs)[0], rtol=1e-12, atol=1e-14)
+
+
+def test_copies_are_ordinary_and_views_follow_the_steps(apart: Group) -> None:
+    (model, optimizer), (alone, optimizer_alone) = made(apart), made(None)
+    row = model[0].weight.detach()[2]
+    for module, stepper in ((model, optimizer), (alone, optimizer_alone)):
+        squares(module, batch()).backward()
+        stepper.step()
+    file = io.BytesIO()
+    torch.save(model.to("cpu").double(), file)
+    file.seek(0)
+    for other in (copy.deepcopy(model), torch.load(file, weights_only=False)):
+        assert {type(parameter) for parameter in other.parameters()} == {nn.Parameter}
+        torch.testing.assert_close(other.state_dict(), alone.state_dict(), rtol=1e-12, atol=1e-14)
+    expected = alone[0].weight.detach()[2]
+    assert row.tolist() == row.numpy().tolist() == pytest.approx(expected.tolist(), rel=1e-12)
+    assert f"{row[0]:.6f}" == f"{expected[0]:.6f}"
+    hpctrain.close(model)
+    torch.testing.assert_close(row.clone(), expected, rtol=1e-12, atol=1e-14)
+
+
+def test_parameters_keep_their_identity_attributes_and_hooks(apart: Group) -> None:
+    model, optimizer = made(None)
+    weight, calls = model[0].weight, []
+    weight.no_decay = True
+    weight.register_hook(lambda _: calls.append("before"))
+    hpctrain.distribute(model, optimizer, group=apart, shard="parameters", read_gradients=False)
+    weight.register_hook(lambda _: calls.append("after"))
+    with hpctrain.consensus(model):
+        assert (type(weight), vars(weight)) == (nn.Parameter, {"no_decay": True})
+    squares(model, batch()).backward()
+    assert calls == ["before", "after"]
+    assert model[0].weight is weight is optimizer.param_groups[0]["params"][0]
+    assert isinstance(weight, nn.Parameter)
+    assert weight.no_decay
+
+
+def test_few_buckets_have_memory_at_a_time(apart: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if autograd has saved weights twice over, for second derivatives."""
+    model, optimizer = made(apart, lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(8))))
+    sync: Any = synchronizer_of(model, "").plan.weight_sync
+    gather, storages, most = sync._gather_steps, [], 0
+
+    def counted(whole: torch.Tensor, *others: Any) -> Any:
+        nonlocal most
+        storages.append(weakref.ref(whole.untyped_storage()))
+        most = max(most, sum(storage() is not None for storage in storages))
+        return gather(whole, *others)
+
+    monkeypatch.setattr(sync, "_gather_steps", counted)
+    for _ in range(2):
+        optimizer.zero_grad()
+        physics(model, batch(apart)).backward()
+        optimizer.step()
+    assert 3 <= most <= 4  # the one in use, the one before, the next; the worker may not have let go of another
+
+
+def test_a_rank_that_reads_alone_is_told(apart: Group) -> None:
+    model, _ = made(apart)
+    if apart.rank == 0:
+        assert (repr(model[0].weight)[:13], torch.zeros_like(model[0].weight).sum()) == ("ShardedTensor", 0)
+        with pytest.raises(hpctrain.ModelError, match=r'"0\.weight", but other ranks do not.* hpctrain\.consensus'):
+            model[0].weight.norm()
+    else:
+        with pytest.raises(hpctrain.CommunicationError, match="different collectives"):
+            apart.barrier()
+
+
+def test_what_cannot_be_honoured_is_refused_and_changes_nothing(apart: Group) -> None:
+    model, _ = made(apart)
+    weight = model[0].weight
+    before, other = weight.detach().clone(), torch.zeros(WIDTH, WIDTH, dtype=torch.float64)
+    for words, change in {
+        "different changes": lambda: weight.data.add_(apart.rank),
+        "change shape, dtype and device before": model.float,
+        "would change the shape": weight.data.t_,
+        r"p\.data\.clone\(\)": lambda: setattr(other, "data", weight.data),
+    }.items():
+        with pytest.raises(hpctrain.ModelError, match=words):
+            change()
+    with pytest.raises(ValueError, match="read-only"):
+        weight.detach().numpy()[0] = 0
+    assert torch.equal(weight, before)
+
+
+class Broken(nn.Module):
+    """Its graphs return a view of a weight, and change one."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers, self.positions = layers(), nn.Parameter(torch.randn(5, WIDTH))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        with torch.no_grad():
+            self.layers[2].bias.clamp_(-0.1, 0.1)
+        weight, x = self.layers[0].weight.t(), self.layers(x + self.positions[: x.shape[1]])
+        torch._dynamo.graph_break()
+        return x @ weight
+
+
+def each_block(model: Any) -> Any:
+    return nn.Sequential(*(torch.compile(block, backend="aot_eager", fullgraph=True) for block in model))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "prepare"),
+    [(encoder, each_block), (Broken, lambda model: torch.compile(model, backend="aot_eager", dynamic=True))],
+    ids=["each block", "with breaks"],
+)
+def test_compiled(apart: Group, make: Callable[[], nn.Module], prepare: Callable[[Any], Any]) -> None:
+    torch.compiler.reset()
+    check(apart, make, prepare=prepare)
+
+
+@pytest.mark.many_cases
+def test_a_compiled_graph_has_no_breaks_and_keeps_no_weights(apart: Group) -> None:
+    shapes = set()
+
+    def loss(model: Any, inputs: torch.Tensor) -> torch.Tensor:
+        shapes.clear()
+        with torch.autograd.graph.saved_tensors_hooks(lambda t: shapes.add(t.shape) or t, lambda t: t):
+            return squares(model, inputs[:, :1].repeat(1, 5, 1))
+
+    torch.compiler.reset()
+    check(apart, loss=loss, prepare=lambda model: torch.compile(model, backend="aot_eager", fullgraph=True))
+    assert shapes
+    assert (WIDTH, WIDTH) not in shapes
