@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.distribute import close as close
     from hpctrain.parallel.distribute import consensus as consensus
     from hpctrain.parallel.distribute import distribute as distribute
+    from hpctrain.parallel.distribute import gradient_norm as gradient_norm
     from hpctrain.parallel.plan import Plan as Plan
     from hpctrain.parallel.tensor.check_placements import check_placements as check_placements
     from hpctrain.parallel.tensor.placements import classes as classes
@@ -82,6 +83,7 @@ _HOMES = {
     "close": "hpctrain.parallel.distribute",
     "consensus": "hpctrain.parallel.distribute",
     "distribute": "hpctrain.parallel.distribute",
+    "gradient_norm": "hpctrain.parallel.distribute",
     "check_placements": "hpctrain.parallel.tensor.check_placements",
     "forward_backward": "hpctrain.parallel.torch_forward_backward",
     "replica": "hpctrain.parallel.torch_forward_backward",

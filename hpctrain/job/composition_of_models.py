@@ -195,12 +195,6 @@ RULES_OF_LOOPS = (
         "in your own loop you choose the samples of each rank: omit balance=...",
     ),
     Rule(
-        ("training.precision",),
-        lambda job: job.training.precision == "fp16_mixed",
-        "this needs a loss scale that changes between steps, which only `python -m hpctrain.train` supports: use "
-        "bf16_mixed",
-    ),
-    Rule(
         ("training.accumulate",),
         lambda job: _has_stages(job) and job.training.accumulate > 1,
         "with pipeline stages, forward_backward() gets all samples of a step at once, and divides them: use "

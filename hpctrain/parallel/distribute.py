@@ -113,6 +113,7 @@ def distribute(
         synchronizer = Synchronizer(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
+        synchronizer.serve_loop(model)
         register(model, optimizer, synchronizer)
         return model, optimizer
 
@@ -129,6 +130,10 @@ def distribute(
         divisible = LoopModule(module, example_inputs, given, one_or_more(optimizer), parallel, seed)
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))
+    # GradScaler needs gradients in float32, which only the ranks that update them have.
+    has_whole_gradients = not placed and mesh.axes["pipeline"] == 1 and training.precision != "fp16_mixed"
+    if is_torch(model) and parallel.shard in ("gradients", "parameters"):
+        has_whole_gradients = False
     stage, synchronizer = parallelize(
         divisible,
         group,
@@ -138,10 +143,12 @@ def distribute(
         seed=seed,
         choose_cut=divisible.choose_cut,
         optimizer_of=lambda stage: optimizer,
-        read_gradients=read_gradients and not placed and mesh.axes["pipeline"] == 1,
+        read_gradients=read_gradients and has_whole_gradients,
         warn=warnings.warn,
     )
     synchronizer.layers = divisible.take_over()
+    synchronizer.plan.precision.leave_scale_to_loop()
+    synchronizer.serve_loop(model)
     for note in synchronizer.plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
     if stage.model is not model:
@@ -209,6 +216,18 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None
     is_wanted = not (rank0_only and plan.world.rank)
     with synchronizer.consensus(), stage.whole(plan.axes["pipeline"], is_wanted=is_wanted) if stage else nullcontext():
         yield
+
+
+def gradient_norm(model: Any) -> float:
+    """The Euclidean norm of the gradient of a whole distributed model, on any mesh, before `clip_norm` is applied.
+
+    After `backward()` or `forward_backward` it is that of the gradients as they are, and all ranks must call it. After
+    `optimizer.step()` it is that of the gradients that the step got, and a single rank may call it. Call it before
+    `zero_grad(set_to_none=False)`. If each rank has its own weights (gossip, local_sgd), it has its own norm.
+
+    Raises ModelError for a model that is not distributed.
+    """
+    return synchronizer_of(model, "gradient_norm()").current_gradient_norm()
 
 
 def close(model: Any) -> None:

@@ -32,13 +32,21 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> float:
     return math.sqrt(plan.axes[plan.parts_axis].all_reduce(square, Op.SUM)[0])
 
 
-def scale_down(plan: Plan, gradients: Sequence[Any], counted: Sequence[Any], clip_norm: float) -> float:
+def norm_of_whole(gradients: Sequence[Any]) -> float:
+    """The Euclidean norm of a gradient that this rank has all of, in 1-D arrays."""
+    return math.hypot(*(library_of(gradient).norm(gradient) for gradient in gradients))
+
+
+def scale_down(
+    plan: Plan, gradients: Sequence[Any], counted: Sequence[Any], clip_norm: float, left_scale: float = 1.0
+) -> float:
     """Divide gradients by the loss scale, and clip them if `clip_norm` is not 0, in place. All ranks.
 
-    Returns their norm before clipping. `counted`: see `gradient_norm`.
+    Returns their norm before clipping. `counted`: see `gradient_norm`. `left_scale`: a further factor of the
+    gradients, by which the optimizer divides them.
     """
     scale = plan.precision.loss_scale
-    norm = gradient_norm(plan, counted) / scale
+    norm = gradient_norm(plan, counted) / scale / left_scale
     factor = (min(1.0, clip_norm / (norm + _TO_NORM)) if clip_norm else 1.0) / scale
     if factor != 1.0:
         for gradient in gradients:

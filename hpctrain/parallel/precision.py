@@ -45,6 +45,10 @@ class Precision:
         self._num_good = 0
         self._num_skipped = 0
 
+    def leave_scale_to_loop(self) -> None:
+        """A user's loop scales the loss and skips steps itself, with torch's GradScaler."""
+        self.scales, self.loss_scale = False, 1.0
+
     def update(self, is_finite: bool) -> float:
         """Adjust the loss scale after each step, given whether its gradients were finite.
 

@@ -15,14 +15,14 @@ from hpctrain.errors import CommunicationError, ModelError, SettingsError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
-from hpctrain.parallel.gradient_norm import scale_down, sum_of_norms
+from hpctrain.parallel.gradient_norm import gradient_norm, norm_of_whole, scale_down, sum_of_norms
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients
-from hpctrain.parallel.trainable import BackwardHooks, Notes, SplitLayers, one_or_more, refuse_pass
+from hpctrain.parallel.trainable import BackwardHooks, LoopGradients, Notes, SplitLayers, one_or_more, refuse_pass
 from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
 
@@ -86,6 +86,9 @@ class Synchronizer:
         self._has_raised = False  # whether a backward pass has raised, and its gradients are not discarded yet
         self._to_step: set[int] = set()  # optimizers that have not used the current averages yet
         self._gradients: Sequence[Any] = ()  # this rank's part of the averages, ready for the optimizers
+        self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
+        self._loop_gradients: LoopGradients | None = None
+        self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._notes: Notes | None = None  # notes received with averages that the model does not have yet
         self._tensor = TensorGradients(plan.axes[plan.parts_axis], trainable, plan.parts, plan.parts_axis)
         self._verification = Verification(plan, trainable, warn)
@@ -114,9 +117,70 @@ class Synchronizer:
         return self._passes
 
     @property
-    def has_averaged(self) -> bool:
-        """Whether there are averaged gradients that some optimizer has not used yet."""
-        return bool(self._to_step)
+    def has_passes(self) -> bool:
+        """Whether this rank has computed gradients that are not averaged yet."""
+        return self._passes > 0 and not self._to_step and not self._has_raised
+
+    @property
+    def _has_unused_means(self) -> bool:
+        return len(self._to_step) == len(self.optimizers)
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether their average has begun, so that no pass can add to them."""
+        return self._started
+
+    @property
+    def tied_elsewhere(self) -> set[str]:
+        """Names of parameters that an earlier stage has too."""
+        return self._tied.counted_elsewhere
+
+    @property
+    def counted_elsewhere(self) -> set[str]:
+        """The same, and those that an earlier rank of the tensor axis has too."""
+        return self._tied.counted_elsewhere | self._tensor.counted_elsewhere
+
+    def serve_loop(self, model: Any) -> None:
+        """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
+        if not self._read_gradients:
+            self._loop_gradients = self._trainable.type_gradients(model, self)
+
+    def before_batch(self) -> None:
+        """Called before `forward_backward` compares its arguments. All ranks."""
+        if self._loop_gradients:
+            self._loop_gradients.before_batch()
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have."""
+        if not self._loop_gradients:
+            yield
+            return
+        self._loop_gradients.begin_batch()
+        self._is_in_batch = True
+        try:
+            yield
+        except BaseException:
+            self._has_raised = self._has_raised or self._passes > 0
+            self._loop_gradients.forget()
+            raise
+        finally:
+            self._is_in_batch = False
+        self._loop_gradients.end_batch()
+
+    def restart(self, *, is_used: bool) -> None:
+        """Begin another average. `is_used`: whether the loop has kept the last one, to which it will be added."""
+        if self.plan.weight_sync.has_replicas:
+            self._check_turns()
+        elif self._has_unused_means and self.plan.execution_mode.together:
+            self.plan.axes["data"].barrier()  # ranks of a node may still be reading the gradient buffers of this one
+        if self._has_unused_means and not is_used and not self._has_raised:
+            self.plan.gradient_sync.skip_step()
+            self.plan.weight_sync.skip_step()
+        self._to_step.clear()
+        self._gradients = ()
+        if not self._has_raised:
+            self._passes = 0
 
     def _begin_pass(self) -> None:
         self._clear_up()
@@ -128,6 +192,8 @@ class Synchronizer:
     def _fill(self, number: int) -> bool:
         """Buckets are sent in the last pass of a step, when gradients are complete; temporary buffers in every pass."""
         is_last = self._passes == self.plan.num_passes - 1
+        if self._loop_gradients and self.plan.placement.num_stages > 1 and not self._is_in_batch:
+            is_last = False  # other stages may not make this pass
         self._started = self._started or self._read_gradients or is_last
         temporary = self.plan.gradient_sync.temporary_buffers
         may_leave = self._started or bool(temporary and not temporary.last_for_step)
@@ -142,6 +208,8 @@ class Synchronizer:
         self.plan.accumulation.end_pass(self._trainable)
         if self._read_gradients:
             self._average()
+        elif self._loop_gradients:
+            self._loop_gradients.end_pass()
 
     def drop_pass(self) -> None:
         """A pass raised an exception on this rank.
@@ -149,6 +217,8 @@ class Synchronizer:
         It must not wait for other ranks now, so that the exception reaches the loop.
         """
         self._has_raised = True
+        if self._loop_gradients and not self._is_in_batch:
+            self._loop_gradients.forget()
 
     def _clear_up(self) -> None:
         """Discard everything that a failed pass has left. All ranks whose pass raised."""
@@ -177,7 +247,7 @@ class Synchronizer:
         if self._read_gradients:
             self.join_hooks.correct(bucket.gradient_buffer for bucket in self._trainable.buckets)
         self._to_step.update(range(len(self.optimizers)))
-        self._gradients, self._started = (), False
+        self._gradients, self._started, self._is_rescaled = (), False, False
         self._options.check(notes[-self._options.num_notes :])
 
     def _exchange(self, adds_to_means: bool = False) -> Notes:
@@ -240,7 +310,7 @@ class Synchronizer:
         """
         if self._read_gradients:
             for num_earlier in range(self.plan.num_passes - number, self.plan.num_passes):
-                self._average(adds_to_means=num_earlier > 0)
+                self._average(adds_to_means=num_earlier > 0 or self._has_unused_means)
         elif self.plan.gradient_sync.temporary_buffers:
             for _ in range(self._passes, self.plan.num_passes):
                 self.plan.gradient_sync.end_round()
@@ -264,40 +334,93 @@ class Synchronizer:
     @record_phase("optimizer.step()")
     def _before_step(self, number: int) -> None:
         self._clear_up()
+        loop_gradients = self._loop_gradients
         # A rank with an empty batch has made no backward pass, and contributes zeros here.
-        if self._passes and not self._read_gradients:
-            self._trainable.check_unchanged()
-        if number not in self._to_step:
+        if loop_gradients:
+            loop_gradients.means("calls optimizer.step()", lambda: number in self._to_step)
+        elif number not in self._to_step:
             self._average()
         self._passes = 0
         if self._read_gradients:
             self._trainable.take_changes()
         self.join_hooks.begin_step(self.optimizers[number], self._trainable.buckets if self._read_gradients else ())
-        if self._read_gradients or not self._gradients:
-            self._gradients = self._trainable.owned_gradients()
-            reduced = self.plan.gradient_sync.reduced_gradients(self._gradients)
-            if not self._read_gradients:
-                self.join_hooks.correct(reduced)
-            self._tensor.complete(reduced)
-            if not self._rescale(reduced):
+        if self._read_gradients:
+            self._gradients, self._is_rescaled = (), False
+        gradients = self.means()
+        if loop_gradients:
+            loop_gradients.begin_step()
+        try:
+            self._prepare_step(number, gradients)
+        except BaseException:
+            if loop_gradients:
+                loop_gradients.end_step(is_last=False)
+            raise
+
+    def _prepare_step(self, number: int, gradients: Sequence[Any]) -> None:
+        if not self._is_rescaled:
+            self._is_rescaled = True
+            if not self._rescale(self.plan.gradient_sync.reduced_gradients(gradients), self.optimizers[number]):
                 self.plan.gradient_sync.skip_step()
                 self._trainable.forget_gradients()
         self._options.sample_weights()
         self._trainable.restore_weights()
         if not self.plan.weight_sync.has_replicas or len(self._to_step) == len(self.optimizers):
             self.plan.weight_sync.before_step()
-        self._trainable.before_step(number, self._gradients)
+        self._trainable.before_step(number, gradients)
 
-    def _rescale(self, gradients: Sequence[Any]) -> bool:
+    def means(self) -> Sequence[Any]:
+        """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
+        if not self._to_step:
+            self._clear_up()
+            self._average()
+        if not self._gradients:
+            self._gradients = self._trainable.owned_gradients()
+            reduced = self.plan.gradient_sync.reduced_gradients(self._gradients)
+            if not self._read_gradients:
+                self.join_hooks.correct(reduced)
+            self._tensor.complete(reduced)
+        return self._gradients
+
+    def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
+        return self._tied.counted(gradients, self._tensor.counted_elsewhere)
+
+    @property
+    def _computes_norm(self) -> bool:
+        """Whether each step does. If ranks have parts of the gradients, one alone could not do so afterwards."""
+        are_parts = self._loop_gradients is not None and not self.plan.weight_sync.has_optimizer_state
+        return bool(self._clip_norm or self.plan.precision.scales or are_parts)
+
+    def _rescale(self, gradients: Sequence[Any], optimizer: Any) -> bool:
         """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks."""
         precision = self.plan.precision
-        if not (self._clip_norm or precision.scales):
+        if not self._computes_norm:
             return True
-        counted = self._tied.counted(gradients, self._tensor.counted_elsewhere)
-        norm = self.gradient_norm = scale_down(self.plan, gradients, counted, self._clip_norm)
+        left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
+        counted, left_scale = self._counted(gradients), 1.0 if left is None else float(left)
+        norm = self.gradient_norm = scale_down(self.plan, gradients, counted, self._clip_norm, left_scale)
         if precision.scales:
             self.plan.gradient_sync.rescale(precision.update(math.isfinite(norm)))
         return math.isfinite(norm) or not precision.scales
+
+    def current_gradient_norm(self) -> float:
+        """See `hpctrain.gradient_norm`."""
+        plan = self.plan
+        is_after_step = not self._passes and not self._has_unused_means
+        if is_after_step and self._computes_norm:
+            return self.gradient_norm if self.num_steps else 0.0
+        if self._read_gradients:
+            if not is_after_step:
+                self._trainable.take_changes()
+            buffers = [bucket.gradient_buffer for bucket in self._trainable.buckets]
+            return norm_of_whole(buffers) / plan.precision.loss_scale
+        if plan.weight_sync.has_optimizer_state or is_after_step:
+            raise ModelError(
+                "with these settings gradient_norm() is only known after step(), and if gradients are clipped: use "
+                'distribute(..., clip_norm=float("inf")), or omit read_gradients=False'
+            )
+        if self._loop_gradients:
+            self._loop_gradients.means("calls gradient_norm()", lambda: bool(self._to_step))
+        return gradient_norm(plan, self._counted(self.means())) / plan.precision.loss_scale
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:
@@ -305,12 +428,14 @@ class Synchronizer:
             self._tied.copy_updated()
         self._trainable.after_step(number, raised)
         self._to_step.discard(number)
+        if self._loop_gradients:
+            self._loop_gradients.end_step(is_last=not self._to_step)
         if not self.plan.weight_sync.has_replicas or not self._to_step:
             self.plan.weight_sync.after_step()
         self._verification.after_step()
         if not self._to_step:
             self._gradients = ()
-            if not self._read_gradients:
+            if not self._read_gradients and not self._loop_gradients:
                 self._trainable.use_up_gradients()
         self.num_steps += number == 0
 
@@ -362,6 +487,8 @@ class Synchronizer:
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
+        if self._loop_gradients:
+            self._loop_gradients.close()
         self._clear_up()
         if any(self.plan.world.comm.gather_objects(self._passes > 0)):
             self.drop_step()  # its gradients may still be in transfer

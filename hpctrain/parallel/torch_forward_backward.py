@@ -5,6 +5,7 @@ The user's loss function returns the loss of each sample, or their sum.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -65,8 +66,8 @@ def forward_backward(
             is 0. Losses are not multiplied by them.
 
     All ranks must call this. Raises ModelError for a model that is not distributed, ranks that do not step together,
-    stages with different numbers of samples, different numbers of inputs and targets, stages whose gradients have not
-    been used yet or whose last step ended with an exception, and negative weights. If the loss is not a
+    stages with different numbers of samples, different numbers of inputs and targets, stages whose last step
+    ended with an exception, and negative weights. If the loss is not a
     sum over samples, every rank raises it, and there are no gradients for a step. If a stage raises any other exception
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
@@ -87,10 +88,28 @@ def run_passes(
     """See `forward_backward`. If `loss_fn` only keeps the outputs, it is not checked, and a rank alone gets all."""
     _check_call(synchronizer, model)
     plan, trains = synchronizer.plan, torch.is_grad_enabled()
-    in_stages = plan.placement.num_stages > 1
     if is_loss and plan.has_sync_batch_norm and plan.num_passes > 1:
         refuse_training(model, "forward_backward() divides them: omit accumulate_batches=..., or use GroupNorm")
+    if trains:
+        synchronizer.before_batch()
     batch, kind, divisor = _agree_on_batch(synchronizer, model, inputs, targets, weights)
+    with synchronizer.batch() if trains else nullcontext():
+        return _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)
+
+
+def _compute(
+    synchronizer: Synchronizer,
+    model: torch.nn.Module,
+    loss_fn: LossFunction,
+    batch: Batch,
+    kind: int,
+    divisor: float,
+    *,
+    is_loss: bool,
+) -> float:
+    """The mean loss of a batch on which all ranks have agreed."""
+    plan, trains = synchronizer.plan, torch.is_grad_enabled()
+    in_stages = plan.placement.num_stages > 1
     chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
@@ -139,11 +158,6 @@ def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
             "the last forward_backward() raised an exception between its messages, and stages may have got only some "
             "of them: create the model again, load the state_dict() of every stage, and call distribute()"
         )
-    if in_stages and torch.is_grad_enabled() and synchronizer.num_passes and not synchronizer.has_averaged:
-        raise ModelError(
-            "backward() was called before forward_backward(), which completes the gradients of a stage: call "
-            "it afterwards, for example for a penalty on weights"
-        )
 
 
 def _agree_on_batch(
@@ -155,8 +169,7 @@ def _agree_on_batch(
     num_samples = max(lengths[0], default=0)
     others = (length for length in chain(*lengths) if length != num_samples)
     num_targets = next(others, num_samples if lengths[1] else 0)
-    is_late = torch.is_grad_enabled() and _has_averaged(synchronizer, model)
-    kind = _agree(plan, num_samples, num_targets, is_late, _kind(inputs))
+    kind = _agree(plan, num_samples, num_targets, _kind(inputs))
     global_size, divisor = global_sums(plan, num_samples, weights)
     if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         synchronizer.layers.agree(inputs, targets)
@@ -216,12 +229,6 @@ def replica(model: torch.nn.Module) -> tuple[int, int]:
     return plan.part_of_batch(plan.axes["data"])[0], plan.num_replicas
 
 
-def _has_averaged(synchronizer: Synchronizer, model: torch.nn.Module) -> bool:
-    """Whether stages already have averaged gradients, to which no pass can add."""
-    unused = synchronizer.plan.placement.num_stages > 1 and synchronizer.has_averaged
-    return unused and any(weight.grad is not None and bool(weight.grad.any()) for weight in model.parameters())
-
-
 def _kind(inputs: Any) -> int:
     """A number for all that the shapes and dtypes of activations depend on, except the number of samples."""
     tensors = [*tensors_in(inputs)]
@@ -229,15 +236,15 @@ def _kind(inputs: Any) -> int:
     return crc32(repr([autocast, *((tensor.shape[1:], tensor.dtype) for tensor in tensors)]).encode())
 
 
-def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: int) -> int:
+def _agree(plan: Plan, num_samples: int, num_targets: int, kind: int) -> int:
     """A `kind` of inputs that is the same on all stages of this replica.
 
-    All ranks. Raises ModelError if the ranks of one replica have different samples, and if it `is_late` for more.
+    All ranks. Raises ModelError if the ranks of one replica have different samples.
     """
-    counts = np.array([-num_samples, num_samples, is_late, -num_targets, num_targets, kind])
+    counts = np.array([-num_samples, num_samples, -num_targets, num_targets, kind])
     for axis in ("pipeline", "tensor", "domain"):
         plan.axes[axis].all_reduce(counts, Op.MAX)
-    fewest, most, any_late, fewest_targets, most_targets, kind = counts.tolist()
+    fewest, most, fewest_targets, most_targets, kind = counts.tolist()
     if -fewest != most:
         raise ModelError(
             f"the ranks of a replica got {-fewest} to {most} samples, but must compute the same: select them "
@@ -247,11 +254,5 @@ def _agree(plan: Plan, num_samples: int, num_targets: int, is_late: bool, kind: 
         raise ModelError(
             f"forward_backward() got {most} inputs and {most_targets} targets: all tensors must have the same "
             "number of samples, (n, ...), because they are divided into micro-batches"
-        )
-    if any_late:
-        raise ModelError(
-            "forward_backward() was called again before optimizer.step(), but the gradients of the first call "
-            "have already been averaged: pass all samples of a step at once, with more micro_batches=..., or "
-            "call zero_grad()"
         )
     return kind

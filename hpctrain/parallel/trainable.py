@@ -53,6 +53,40 @@ class SplitLayers(Protocol):
         """Make model and optimizer state whole again permanently."""
 
 
+class LoopGradients(Protocol):
+    """The gradients that a user's loop sees if no rank has the whole mean. All ranks call each method."""
+
+    def end_pass(self) -> None:
+        """A backward pass has ended on this rank."""
+
+    def before_batch(self) -> None:
+        """Average the gradients of earlier passes, because `forward_backward` makes all passes of the schedule."""
+
+    def begin_batch(self) -> None:
+        """These passes begin."""
+
+    def end_batch(self) -> None:
+        """They have ended on all ranks: average their gradients, and show them."""
+
+    def forget(self) -> None:
+        """Remove all gradients on this rank, because a pass has raised an exception."""
+
+    def means(self, action: str, are_new: Callable[[], bool]) -> Sequence[Any]:
+        """For each bucket, this rank's part of the gradients as the loop has left them: 1-D.
+
+        `action`: what they are needed for, in messages. `are_new`: whether the last average can still be used.
+        """
+
+    def begin_step(self) -> None:
+        """Give these to the optimizers."""
+
+    def end_step(self, *, is_last: bool) -> None:
+        """Show them to the loop again; `is_last`: whether all optimizers have used them."""
+
+    def close(self) -> None:
+        """Remove all gradients."""
+
+
 def one_or_more(optimizer: Any) -> tuple[Any, ...]:
     """The optimizers of a model, of which there may be one or a sequence."""
     return tuple(optimizer) if isinstance(optimizer, (list, tuple)) else (optimizer,)
@@ -153,8 +187,8 @@ class Trainable(Protocol):
     def take_changes(self) -> None:
         """Copy changes made to the model's gradients since `hand_back` to the buffers, including replaced arrays."""
 
-    def check_unchanged(self) -> None:
-        """Raise ModelError if gradients were changed since the last backward pass."""
+    def type_gradients(self, model: Any, synchronizer: Any) -> LoopGradients | None:
+        """Let a loop use the gradients of `model`, of which this is a stage or all, if its library can. All ranks."""
 
     def owned_buffers(self) -> Sequence[Any]:
         """For each gradient buffer, the part of the weights that this rank updates: 1-D, in place."""

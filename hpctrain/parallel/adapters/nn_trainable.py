@@ -196,8 +196,8 @@ class NnTrainable:
             view[...] = value
             parameter.gradient = view
 
-    def check_unchanged(self) -> None:
-        """Does nothing: gradients may be changed until they are collected and sent."""
+    def type_gradients(self, model: Any, synchronizer: Any) -> None:
+        """Does nothing: gradients are plain arrays, which may be changed until they are collected and sent."""
 
     def owned_buffers(self) -> Sequence[Any]:
         """For temporary buffers only this part is kept."""

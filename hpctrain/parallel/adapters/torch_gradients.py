@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from sys import getrefcount
 from typing import Any, Protocol
@@ -12,13 +13,7 @@ import torch
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
-from hpctrain.parallel.adapters.torch_temporary_gradients import (
-    CHANGED,
-    GradientsOfStep,
-    GradientsThroughBuffers,
-    Placeholders,
-    before_nodes,
-)
+from hpctrain.parallel.adapters.torch_temporary_gradients import GradientsOfStep, GradientsThroughBuffers
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 
@@ -36,12 +31,6 @@ class Gradients(Protocol):
 
     def close(self, bucket: int) -> None:
         """Called when this pass computes no more gradients for a bucket."""
-
-    def end_pass(self) -> None:
-        """Called at the end of a backward pass. Later changes of gradients come from the user."""
-
-    def check_unchanged(self) -> None:
-        """Raise ModelError if gradients were changed since then."""
 
     def are_old(self) -> bool:
         """Whether this rank still has the means of the last average, and has computed nothing since."""
@@ -79,7 +68,6 @@ class GradientsInBuffers:
         first = next(iter(self._slots))
         self._num_own_uses, self._num_own_tensors = self._num_uses(first), self._num_tensors(first)
         self._addresses = {parameter: slot.data_ptr() for parameter, slot in self._slots.items()}
-        self._versions: dict[torch.Tensor, int] = {}  # of the gradients after the last pass
         self._are_means = False  # whether they were averaged, and no pass came since
 
     def _view(self, parameter: torch.Tensor) -> torch.Tensor:
@@ -167,21 +155,6 @@ class GradientsInBuffers:
     def close(self, bucket: int) -> None:
         """Does nothing: the next pass adds to the gradients."""
 
-    def end_pass(self) -> None:
-        """Saves the version counters of the gradients: torch counts operations that change a tensor in place."""
-        self._versions = {
-            parameter: view._version for parameter, view in self._views.items() if parameter.grad is not None
-        }
-
-    def _is_unchanged(self, parameter: torch.Tensor) -> bool:
-        """Since then."""
-        return self._is_stored(parameter) and self._views[parameter]._version == self._versions.get(parameter)
-
-    def check_unchanged(self) -> None:
-        """Raises ModelError if `p.grad` was changed, replaced or set to None."""
-        if not all(map(self._is_unchanged, self._versions)):
-            raise ModelError(CHANGED)
-
     def are_old(self) -> bool:
         """Also if the loop has changed them, but not to 0."""
         return self._are_means and any(self._is_stored(its) and bool(view.any()) for its, view in self._views.items())
@@ -203,7 +176,6 @@ class GradientsInBuffers:
         """Sets `p.grad` to views of the means."""
         for (parameter, view), mark in zip(self._views.items(), marks, strict=True):
             parameter.grad = view if mark else None
-        self.end_pass()  # the mean must not count as a change by the user
         self._are_means = True
 
     def has(self, parameter: torch.Tensor) -> bool:
@@ -230,7 +202,13 @@ class GradientsAddedToMeans(GradientsInBuffers):
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Autograd must not add to the means."""
-        return before_nodes(nodes, self._set_aside)
+        set_aside = weakref.WeakMethod(self._set_aside)  # autograd never releases its hooks
+
+        def before(_: Any) -> None:
+            if (call := set_aside()) is not None:
+                call()
+
+        return [node.register_prehook(before) for node in nodes]
 
     @torch.no_grad()
     def _set_aside(self) -> None:
@@ -240,15 +218,9 @@ class GradientsAddedToMeans(GradientsInBuffers):
         self._are_shown = False
         before, self._means = self._means, {}
         for parameter, slot in self._slots.items():
-            is_unchanged = self._is_unchanged(parameter)
             if slot.itemsize > 2 or not self._store(parameter):
                 continue
-            if parameter not in before:
-                self._means[parameter] = slot.float()
-            elif is_unchanged:
-                self._means[parameter] = before[parameter]
-            else:
-                self._means[parameter] = _changed_as(slot, before[parameter])
+            self._means[parameter] = _changed_as(slot, before[parameter]) if parameter in before else slot.float()
             slot.zero_()
 
     def collect(self) -> list[bool]:
@@ -278,7 +250,10 @@ def _changed_as(rounded: torch.Tensor, exact: torch.Tensor) -> torch.Tensor:
     So clipping loses no digits, and numbers that were not changed stay the same. Where the copy was 0 or not finite:
     `rounded`.
     """
-    copy = exact.to(rounded.dtype).float()
+    copy = exact.to(rounded.dtype)
+    if torch.equal(copy, rounded):
+        return exact
+    copy = copy.float()
     return torch.where((copy != 0) & copy.isfinite(), exact * (rounded.float() / copy), rounded.float())
 
 
@@ -321,9 +296,7 @@ class GradientsOfPasses(GradientsAddedToMeans):
         super().forget()
 
 
-def gradients_of(
-    places: Sequence[ParameterPlace], buckets: Sequence[Bucket], plan: Plan, placeholders: Placeholders
-) -> Gradients:
+def gradients_of(places: Sequence[ParameterPlace], buckets: Sequence[Bucket], plan: Plan) -> Gradients:
     """The gradients of these parameters, in the kind of buffers that the plan needs."""
     temporary = plan.gradient_sync.temporary_buffers
     if temporary is None:
@@ -331,8 +304,8 @@ def gradients_of(
         kind = narrow if plan.precision.sixteen_bits else GradientsInBuffers
         return kind(places, [bucket.gradient_buffer for bucket in buckets])
     if temporary.last_for_step:
-        return GradientsOfStep(places, temporary, placeholders)
-    return GradientsThroughBuffers(places, temporary, placeholders, plan.num_passes)
+        return GradientsOfStep(places, temporary)
+    return GradientsThroughBuffers(places, temporary)
 
 
 class MissingGradients:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -30,12 +30,15 @@ from hpctrain.parallel.adapters.torch_parameters import (
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, kept_dtypes
 from hpctrain.parallel.adapters.torch_state import TorchState
-from hpctrain.parallel.adapters.torch_temporary_gradients import Placeholders
+from hpctrain.parallel.adapters.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.synchronizer import Synchronizer
 
 
 class TorchTrainable:
@@ -88,8 +91,8 @@ class TorchTrainable:
         self.buckets = [bucket for bucket, _ in filled]
         self._parts = [part for _, part in filled]
         self.owned = [slice(part.start, part.start + len(part.weights)) for part in self._parts]
-        self._placeholders = Placeholders(optimizers, self._place_of)
-        self._gradients = gradients_of(self._places, self.buckets, plan, self._placeholders)
+        self._gradients = gradients_of(self._places, self.buckets, plan)
+        self._typed: TypedGradients | None = None
         self._missing_gradients = MissingGradients(named, plan.gradient_sync.gather, self._group.rank, warn)
         self._steps = [self._make_step(optimizer, plan) for optimizer in optimizers]
         for optimizer, step in zip(optimizers, self._steps, strict=True):
@@ -197,9 +200,11 @@ class TorchTrainable:
         backward pass raised, whether gradients of the last step are left, whether buffers have changed, whether the
         state of each optimizer was changed from outside, and the notes of `Statistics`.
         """
-        are_left = self._placeholders.were_left() or (not adds_to_means and self._gradients.are_old())
+        typed = self._typed
+        are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
+        is_partial = self._is_partial or bool(typed and typed.has_other_passes)
         marks = self._marks = self._gradients.collect()
-        is_whole, has_changed = any(marks) and not self._is_partial, bool(self._buffers.changed())
+        is_whole, has_changed = any(marks) and not is_partial, bool(self._buffers.changed())
         flags = is_whole, 1, self._has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
 
@@ -218,7 +223,7 @@ class TorchTrainable:
                 f"{', here too' if mine else ''}, while the others continued: if you catch such an error, all "
                 "ranks must skip the batch"
             )
-        check_cleared(int(left[0]), int(ranks[0]), self._placeholders.follow_steps)
+        check_cleared(int(left[0]), int(ranks[0]), are_used_up=False)
         self._state_changed = (foreign > 0).tolist()
         self._missing_gradients.report(np.flatnonzero(marks < active).tolist(), self._marks)
         self._gradients.hand_back((marks > 0).tolist())
@@ -261,9 +266,14 @@ class TorchTrainable:
         """Copies them to the gradient buffers."""
         self._gradients.take_changes()
 
-    def check_unchanged(self) -> None:
-        """Uses torch's version counters."""
-        self._gradients.check_unchanged()
+    def type_gradients(self, model: torch.nn.Module, synchronizer: Synchronizer) -> TypedGradients:
+        """Each `p.grad` of `model`, which may have further stages, is a `GradientPart` from now on."""
+        places: dict[torch.Tensor, tuple[str, ParameterPlace]] = {
+            place.parameter: (name, place) for name, place in zip(self._names, self._places, strict=True)
+        }
+        self._typed = TypedGradients([*model.named_parameters()], places, self._parts, self._gradients, synchronizer)
+        self._handles += self._typed.watch(self._nodes)
+        return self._typed
 
     def before_step(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
         """Gives the owned parts to the optimizer. Raises ModelError for a gradient without a gradient buffer."""
@@ -288,9 +298,8 @@ class TorchTrainable:
         self._gradients.forget()
 
     def use_up_gradients(self) -> None:
-        """Sets each `p.grad` to None, except for placeholders, which zero_grad() removes."""
+        """Sets each `p.grad` to None."""
         self._gradients.forget()
-        self._placeholders.show(after_step=True)
 
     def watch_backward(self, hooks: BackwardHooks) -> None:
         """Autograd reports each gradient, after all hooks of its parameter, and calls back at the end of a pass."""
@@ -300,14 +309,15 @@ class TorchTrainable:
         here = weakref.ref(self)
 
         def on_gradient(number: int, *_: object) -> None:
-            if (trainable := here()) is not None and trainable._parameters[number].grad is not None:
+            if (trainable := here()) is None or (trainable._typed and trainable._typed.is_shown):
+                return
+            if trainable._parameters[number].grad is not None:
                 trainable._on_gradient(trainable._parameters[number])
 
         with torch._C.DisableTorchFunctionSubclass():  # needed for parameters whose values are not on this rank
             self._nodes = [get_gradient_edge(its).node for its in self._parameters]  # keeps autograd's nodes alive
         self._handles += [its.register_hook(partial(on_gradient, number)) for number, its in enumerate(self._nodes)]
         self._handles += self._gradients.watch(self._nodes)
-        self._handles += self._placeholders.watch(dict(zip(self._parameters, self._nodes, strict=True)))
 
     @torch.no_grad()
     def close(self, state: StateSource) -> None:
@@ -382,7 +392,6 @@ class TorchTrainable:
         if self._on_demand:
             self._on_demand.end_pass()
         self._hooks.end()
-        self._gradients.end_pass()
 
     def _close_buckets(self) -> None:
         for number, missing in enumerate(self._missing):

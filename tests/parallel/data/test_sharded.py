@@ -265,10 +265,11 @@ def test_state_dict_is_whole_on_rank_0_and_goes_on_in_any_other_way(
     check_equal(synchronizer, model, serial(optimizer_name, 5)[0])
 
 
-def test_gradients_that_are_sharded_cannot_be_read(nodes: Group) -> None:
-    model = make_model()
+def test_sharded_gradients_of_a_numpy_model_cannot_be_read(nodes: Group) -> None:
+    model = build_nn(Model(kind="mlp", hidden=[7]), np, input_shape=(4,), num_outputs=3, seed=0, dtype="float64")
+    optimizer = build_optimizer(OptimizerSettings(name="sgd"), model.named_parameters())
     with pytest.raises(hpctrain.SettingsError, match="read_gradients=False"):
-        hpctrain.distribute(model, OPTIMIZERS["sgd"](model.parameters()), group=nodes, shard="gradients")
+        hpctrain.distribute(model, optimizer, group=nodes, shard="gradients")
 
 
 @pytest.mark.mpi(min_size=2)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import gc
 import io
-import math
 import warnings
 from collections import defaultdict
 from collections.abc import Callable
@@ -263,8 +262,6 @@ def test_what_cannot_be_distributed_is_refused(group: Group) -> None:
         hpctrain.SettingsError, match=r'strategy is "allreduce", but must be one of .*did you mean all_reduce'
     ):
         hpctrain.distribute(model, optimizer, "allreduce", group=group)
-    with pytest.raises(hpctrain.SettingsError, match="precision=fp16_mixed: this needs a loss scale"):
-        hpctrain.distribute(model.float(), optimizer, group=group, precision="fp16_mixed")
     with pytest.raises(hpctrain.MeshError, match=rf"but the world has {group.size}"):
         hpctrain.distribute(model, optimizer, group=group, data=group.size + 1)
 
@@ -428,53 +425,6 @@ def test_a_loop_may_start_again_without_state(nodes: Group, settings: dict[str, 
         return torch.cat([parameter.detach().view(-1) for parameter in model.parameters()])
 
     torch.testing.assert_close(train(group=nodes, **settings), train(), rtol=1e-10, atol=1e-12)
-
-
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize(
-    ("settings", "message"),
-    [
-        ({}, r"continue\. Or omit read_gradients=False"),
-        ({"shard": "parameters"}, "continue$"),
-        ({"placements": {"0": hpctrain.column(), "2": hpctrain.row()}}, "continue$"),
-    ],
-    ids=["replicas", "shard", "tensor"],
-)
-def test_a_step_is_left_out_before_its_backward_pass(group: Group, settings: dict[str, Any], message: str) -> None:
-    """After it ranks have begun to average, and do not have all means."""
-    if "placements" in settings:
-        settings = {**settings, "tensor": group.size, "example_inputs": global_batch(0)[0][:2]}
-    model = make_model()
-    optimizer = OPTIMIZERS["sgd"](model.parameters())
-    hpctrain.distribute(model, optimizer, group=group, read_gradients=False, **settings)
-    for step, scale in ((0, 1.0), (1, math.inf), (1, 1.0), (2, 1.0)):
-        inputs, targets = global_batch(step)
-        optimizer.zero_grad()
-        loss = loss_of(model, inputs * scale, targets)
-        if not group.all_reduce(loss.detach().clone()).isfinite():
-            continue
-        loss.backward()
-        optimizer.step()
-    with hpctrain.consensus(model):
-        check_equal(group, model, serial_weights("sgd", 3))
-    optimizer.zero_grad()
-    loss_of(model, *global_batch(0)).backward()
-    optimizer.zero_grad()
-    with pytest.raises(hpctrain.ModelError, match=rf"To leave out a step, decide on all ranks before .* {message}"):
-        loss_of(model, *global_batch(0)).backward()
-
-
-def test_more_passes_than_were_announced_are_refused(nodes: Group) -> None:
-    """Gradients have left by then; to add to them would give something else on every rank."""
-    model = make_model()
-    optimizer = OPTIMIZERS["sgd"](model.parameters())
-    hpctrain.distribute(model, optimizer, group=nodes, read_gradients=False)
-    loss_of(model, *global_batch(0)).backward()
-    with pytest.raises(hpctrain.ModelError, match=r"pass 2 since the last step\(\).* accumulate_batches to the number"):
-        loss_of(model, *global_batch(0)).backward()
-    with pytest.raises(hpctrain.ModelError, match=r"changed between backward\(\) and step\(\)"):
-        optimizer.step()  # autograd had added to the first of them when the pass was refused
-    nodes.barrier()
 
 
 def test_a_step_without_a_backward_pass_changes_nothing_where_gradients_are_used_up(nodes: Group) -> None:

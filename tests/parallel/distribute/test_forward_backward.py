@@ -157,20 +157,9 @@ def test_a_stage_is_no_model_by_itself(group: Group) -> None:
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("shard", ["none", "gradients"])
-def test_a_model_in_stages_gets_all_samples_of_a_step_at_once(group: Group, shard: str) -> None:
-    """Replicas would add to averages of which each has a part."""
+def test_a_model_in_stages_has_micro_batches_instead_of_accumulated_ones(group: Group) -> None:
     with pytest.raises(hpctrain.SettingsError, match=r"accumulate_batches=2: .* use micro_batches"):
         hpctrain.distribute(*make(), group=group, pipeline=group.size, accumulate_batches=2)
-    model, optimizer = on(group, stages=True, shard=shard)
-    batch = torch.ones(8, 6).double(), torch.arange(8) % 4
-    loss = hpctrain.forward_backward(model, summed, *batch)
-    with pytest.raises(hpctrain.ModelError, match=r"called again before optimizer.step\(\)"):
-        hpctrain.forward_backward(model, summed, *batch)
-    for set_to_none in (False, True):
-        optimizer.zero_grad(set_to_none)
-        assert hpctrain.forward_backward(model, summed, *batch) == loss
-    optimizer.step()
 
 
 @pytest.mark.mpi(min_size=2)
@@ -178,17 +167,6 @@ def test_a_stage_with_nothing_to_train_is_refused_by_all_ranks(group: Group) -> 
     model = torch.nn.Sequential(torch.nn.Linear(6, 4), *(torch.nn.Tanh() for _ in range(group.size)))
     with pytest.raises(hpctrain.ModelError, match="has nothing to train, because it only contains the blocks"):
         hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, pipeline=group.size)
-
-
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("shard", ["none", "gradients"])
-def test_gradients_of_a_stage_cannot_be_clipped_by_hand(group: Group, shard: str) -> None:
-    """Their norm would be that of the stage alone."""
-    model, optimizer = hpctrain.distribute(*make(), group=group, pipeline=group.size, micro_batches=4, shard=shard)
-    hpctrain.forward_backward(model, summed, torch.ones(8, 6).double(), torch.ones(8, dtype=torch.long))
-    torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-    with pytest.raises(hpctrain.ModelError, match="a model in stages"):
-        optimizer.step()
 
 
 def train_once(model: torch.nn.Module, optimizer: torch.optim.Optimizer, loss_fn: Any) -> float:
@@ -220,7 +198,6 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
     np.testing.assert_allclose(train(apart, model, optimizer), expected, rtol=1e-12)
     found, wanted = synchronizer_of(model, ""), synchronizer_of(serial[0], "")
     assert found.gradient_norm == pytest.approx(wanted.gradient_norm, rel=1e-12)
-    assert sum(its.grad is not None for its in model.parameters()) <= 1  # the placeholder, until zero_grad()
     if shard == "parameters":
         assert all(its.untyped_storage().nbytes() <= its.itemsize for its in model.parameters())
     weights = dict(serial[0].named_parameters())
@@ -286,8 +263,6 @@ def test_ranks_that_have_run_out_of_batches_must_call_it_too(group: Group) -> No
 
 @pytest.mark.mpi(min_size=2)
 def test_a_penalty_on_weights_comes_after(group: Group) -> None:
-    """A stage has made its mean by then, to which each replica adds the same."""
-
     def penalise(model: torch.nn.Module) -> None:
         sum((its**2).sum() for its in model.parameters()).backward()
 
@@ -311,10 +286,6 @@ def test_a_penalty_on_weights_comes_after(group: Group) -> None:
         hpctrain.forward_backward(
             model, lambda *its: summed(*its) + 0.01, inputs[number::count], targets[number::count]
         )
-    optimizer.zero_grad()
-    penalise(model)
-    with pytest.raises(hpctrain.ModelError, match="completes the gradients of a stage: call it afterwards"):
-        hpctrain.forward_backward(model, summed, inputs, targets)
 
 
 def test_a_loss_function_may_name_what_is_not_there_yet(group: Group) -> None:

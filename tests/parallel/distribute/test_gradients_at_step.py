@@ -30,7 +30,7 @@ READ: dict[str, dict[str, Any]] = {
     "shard=optimizer": {"shard": "optimizer"},
     "parameter_server": {"strategy": "parameter_server"},
 }
-USED_UP: dict[str, dict[str, Any]] = {
+NOT_READ: dict[str, dict[str, Any]] = {
     f"{name}, not read": {**settings, "read_gradients": False}
     for name, settings in {
         **READ,
@@ -38,6 +38,7 @@ USED_UP: dict[str, dict[str, Any]] = {
         "parameters": {"shard": "parameters"},
     }.items()
 }
+CHANGED = READ | {name: settings for name, settings in NOT_READ.items() if "server" not in name}
 MIXED: dict[str, dict[str, Any]] = {
     "gossip": {"strategy": "gossip"},
     "gradient tracking": {"strategy": "gossip", "gossip": "gradient_tracking"},
@@ -92,7 +93,7 @@ CHANGES: dict[str, Callable[[torch.Tensor], object]] = {
 
 
 @pytest.mark.many_cases
-@pytest.mark.parametrize("settings", READ.values(), ids=READ)
+@pytest.mark.parametrize("settings", CHANGED.values(), ids=CHANGED)
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 def test_gradients_that_a_loop_changes_are_applied_as_they_stand(
     nodes: Group, settings: dict[str, Any], change: Callable[[torch.Tensor], object]
@@ -104,7 +105,7 @@ def test_gradients_that_a_loop_changes_are_applied_as_they_stand(
             loss_of(model, step).backward()
             change(model[0].weight)
             optimizer.step()
-        return weights_of(model)
+        return agreed_weights(model, is_distributed=bool(distributed))
 
     torch.testing.assert_close(train(group=nodes, **settings), train(), rtol=1e-12, atol=1e-13)
 
@@ -223,30 +224,14 @@ def test_gradients_are_averaged_between_nodes_while_backward_goes_on(group: Grou
     placed.close()
 
 
-@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_gradients_that_are_not_averaged_yet_may_not_be_changed(
+@pytest.mark.parametrize("change", [*CHANGES.values(), lambda p: p.grad.norm()], ids=[*CHANGES, "norm"])
+def test_gradients_that_only_servers_average_cannot_be_used(
     nodes: Group, change: Callable[[torch.Tensor], object]
 ) -> None:
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    hpctrain.distribute(model, optimizer, group=nodes, read_gradients=False)
+    model, optimizer = make_trained(group=nodes, read_gradients=False, strategy="parameter_server")
     loss_of(model, 0).backward()
-    change(model[0].weight)
-    with pytest.raises(hpctrain.ModelError, match=r"changed between backward\(\) and step\(\)"):
-        optimizer.step()
-
-
-@pytest.mark.parametrize("shard", ["gradients", "parameters"])
-def test_clipping_gradients_that_no_rank_has_is_refused(nodes: Group, shard: str) -> None:
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    hpctrain.distribute(model, optimizer, group=nodes, read_gradients=False, shard=shard)
-    loss_of(model, 0).backward()
-    optimizer.step()
-    loss_of(model, 1).backward()
-    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-    with pytest.raises(hpctrain.ModelError, match=r"Clip with distribute\(..., clip_norm=...\)"):
-        optimizer.step()
+    with pytest.raises(hpctrain.ModelError, match="only the parameter servers get the mean"):
+        _ = change(model[0].weight), optimizer.step()
 
 
 def test_a_model_of_another_dtype_is_refused(nodes: Group) -> None:
@@ -274,7 +259,7 @@ class RaisesInBackward(torch.autograd.Function):
 
 
 @pytest.mark.many_cases
-@pytest.mark.parametrize("settings", (READ | USED_UP).values(), ids=READ | USED_UP)
+@pytest.mark.parametrize("settings", (READ | NOT_READ).values(), ids=READ | NOT_READ)
 @pytest.mark.parametrize("zeroes", [True, False])
 def test_a_backward_pass_that_raised_leaves_nothing(nodes: Group, settings: dict[str, Any], zeroes: bool) -> None:
     """All ranks skip that batch."""
@@ -311,7 +296,7 @@ def test_a_backward_pass_that_raised_on_one_rank_alone_is_told_to_all(nodes: Gro
 
 
 @pytest.mark.many_cases
-@pytest.mark.parametrize("settings", (READ | USED_UP).values(), ids=READ | USED_UP)
+@pytest.mark.parametrize("settings", (READ | NOT_READ).values(), ids=READ | NOT_READ)
 def test_frozen_parameters_in_the_optimizer_are_passed_over(nodes: Group, settings: dict[str, Any]) -> None:
     """As torch does, whether they were frozen before or after."""
     model = make_model()
@@ -340,7 +325,7 @@ def test_a_parameter_that_is_unfrozen_later_is_refused(group: Group) -> None:
         optimizer.step()
 
 
-SEVERAL = READ | USED_UP | MIXED
+SEVERAL = READ | NOT_READ | MIXED
 
 
 @pytest.mark.many_cases
@@ -390,28 +375,23 @@ def test_optimizers_may_take_turns(nodes: Group, settings: dict[str, Any]) -> No
     torch.testing.assert_close(train(group=nodes, **settings), train(), rtol=1e-10, atol=1e-12)
 
 
-def test_gradients_that_are_used_up_are_for_one_step_of_each_optimizer(group: Group) -> None:
-    model = make_model()
-    body, head = (torch.optim.SGD(model[index].parameters(), lr=0.1) for index in (0, 2))
-    hpctrain.distribute(model, [body, head], group=group, read_gradients=False)
-    loss_of(model, 0).backward()
-    body.step()
-    with pytest.raises(hpctrain.ModelError, match="made a second step"):
-        body.step()
-
-
 @pytest.mark.parametrize("settings", [{}, {"shard": "gradients"}], ids=["shared", "shard=gradients"])
-def test_one_of_two_optimizers_makes_no_step_with_old_gradients(group: Group, settings: dict[str, Any]) -> None:
-    """As a GAN does, which makes a backward pass for each."""
-    model = make_model()
-    body, head = (torch.optim.SGD(model[index].parameters(), lr=0.1) for index in (0, 2))
-    hpctrain.distribute(model, [body, head], group=group, read_gradients=False, **settings)
-    model[0].requires_grad_(False)
-    loss_of(model, 0).backward()
-    head.step()
-    model[0].requires_grad_(True)
-    with pytest.raises(hpctrain.ModelError, match=r"or backward\(\) ran again, before all optimizers had made"):
-        loss_of(model, 1).backward()
+def test_each_optimizer_may_have_its_own_pass(group: Group, settings: dict[str, Any]) -> None:
+    """As in a GAN, where a pass also adds to the gradients that the other optimizer has used."""
+
+    def train(**distributed: Any) -> torch.Tensor:
+        model = make_model()
+        optimizers = [torch.optim.SGD(model[index].parameters(), lr=0.1) for index in (0, 2)]
+        if distributed:
+            hpctrain.distribute(model, optimizers, read_gradients=False, **distributed)
+        for step, optimizer in enumerate(2 * optimizers):
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+            optimizer.step()
+        optimizers[0].step()
+        return weights_of(model)
+
+    torch.testing.assert_close(train(group=group, **settings), train(), rtol=1e-12, atol=1e-13)
 
 
 def clear(optimizer: torch.optim.Optimizer) -> None:
@@ -428,32 +408,25 @@ def set_to_zero(optimizer: torch.optim.Optimizer) -> None:
 
 
 @pytest.mark.many_cases
-@pytest.mark.parametrize("settings", USED_UP.values(), ids=USED_UP)
-@pytest.mark.parametrize("again", ["a pass", "a step"])
-def test_gradients_that_are_used_up_must_be_cleared(nodes: Group, settings: dict[str, Any], again: str) -> None:
-    """Torch would add the next ones to them, or use them for another step."""
+@pytest.mark.parametrize("settings", NOT_READ.values(), ids=NOT_READ)
+def test_gradients_stay_until_they_are_cleared(nodes: Group, settings: dict[str, Any]) -> None:
+    def train(**distributed: Any) -> torch.Tensor:
+        model, optimizer = make_trained(**distributed)
+        for step, way in enumerate((clear, clear_by_hand, set_to_zero, lambda _: None, clear)):
+            loss_of(model, step).backward()
+            optimizer.step()
+            way(optimizer)
+        return agreed_weights(model, is_distributed=bool(distributed))
+
     if settings.get("strategy") == "parameter_server":
-        return
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    hpctrain.distribute(model, optimizer, group=nodes, **settings)
-    for step, way in enumerate((clear, clear_by_hand, set_to_zero)):
-        loss_of(model, step).backward()
-        optimizer.step()
-        way(optimizer)
-    loss_of(model, 3).backward()
-    optimizer.step()
-    if again == "a pass":
-        loss_of(model, 4).backward()
-    message = rf"{nodes.size} of {nodes.size} ranks .* used up: .*zero_grad\(\)"
-    if again == "a step" and settings.get("shard") == "parameters":
-        message += "|^no backward pass since the last step"  # ranks of other nodes may wait for this one's weights
-    with pytest.raises(hpctrain.ModelError, match=message):
-        optimizer.step()
+        with pytest.raises(hpctrain.ModelError, match=r"only the parameter servers .* call zero_grad\(\) after it"):
+            train(group=nodes, **settings)
+    else:
+        torch.testing.assert_close(train(group=nodes, **settings), train(), rtol=1e-12, atol=1e-13)
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("settings", READ.values(), ids=READ)
+@pytest.mark.parametrize("settings", [*READ.values(), {"read_gradients": False}], ids=[*READ, "not read"])
 def test_a_rank_without_a_batch_must_clear_its_gradients_too(nodes: Group, settings: dict[str, Any]) -> None:
     """Else the old mean would be a part of the new one."""
     model = make_model()
@@ -578,7 +551,7 @@ def test_no_part_of_a_gradient_is_lost(nodes: Group, settings: dict[str, Any]) -
 
 @pytest.mark.parametrize(
     "settings",
-    [SHARED, READ["replicated"], *(USED_UP[f"{name}, not read"] for name in ("shard=gradients", "parameters"))],
+    [SHARED, READ["replicated"], *(NOT_READ[f"{name}, not read"] for name in ("shard=gradients", "parameters"))],
     ids=str,
 )
 def test_hooks_that_are_registered_later_change_what_ranks_average(nodes: Group, settings: dict[str, Any]) -> None:
@@ -690,22 +663,13 @@ def test_a_step_in_the_middle_of_backward_is_refused(group: Group) -> None:
         loss_of(model, 0).backward()
 
 
-def test_a_model_that_is_all_in_reentrant_checkpoints_is_refused(group: Group) -> None:
-    """Where gradients are averaged once: each checkpoint makes a backward pass of its own."""
-    model = make_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    hpctrain.distribute(model, optimizer, group=group, read_gradients=False, bucket_bytes=100)
-    x = torch.ones(2, 6, dtype=torch.double, requires_grad=True)
-    for layer in model:
-        x = checkpoint(layer, x, use_reentrant=True)
-    with pytest.raises(hpctrain.ModelError, match=r"all layers are in .*: use use_reentrant=False"):
-        x.sum().backward()
-
-
-def test_a_model_that_is_all_in_reentrant_checkpoints_has_the_mean_gradient(group: Group) -> None:
+@pytest.mark.parametrize("settings", [{}, {"read_gradients": False}, {"shard": "gradients"}], ids=str)
+def test_a_model_that_is_all_in_reentrant_checkpoints_has_the_mean_gradient(
+    group: Group, settings: dict[str, Any]
+) -> None:
     """Each checkpoint makes the gradients of one layer, and none is said to be missing."""
     serial, model = make_model(), make_model()
-    hpctrain.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), group=group)
+    hpctrain.distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), group=group, **settings)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for its in (serial, model):
@@ -714,7 +678,7 @@ def test_a_model_that_is_all_in_reentrant_checkpoints_has_the_mean_gradient(grou
                 x = checkpoint(layer, x, use_reentrant=True)
             x.sum().backward()
     for its, expected in zip(model.parameters(), serial.parameters(), strict=True):
-        torch.testing.assert_close(its.grad, expected.grad, rtol=1e-12, atol=1e-13)
+        torch.testing.assert_close(its.grad.clone(), expected.grad, rtol=1e-12, atol=1e-13)
 
 
 @pytest.mark.mpi(min_size=2)

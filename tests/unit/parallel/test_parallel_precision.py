@@ -13,7 +13,7 @@ from hpctrain.comm.solo import Solo
 from hpctrain.errors import CheckpointError
 from hpctrain.job.load import load_parallel
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace
-from hpctrain.parallel.adapters.torch_temporary_gradients import GradientsOfStep, Placeholders
+from hpctrain.parallel.adapters.torch_temporary_gradients import GradientsOfStep
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import WholeState
@@ -161,7 +161,7 @@ def test_so_are_those_of_a_stage_whose_ranks_share_gradients_out() -> None:
 
     parameter = torch.nn.Parameter(torch.zeros(4, dtype=torch.bfloat16))
     place = ParameterPlace(parameter, 0, 0, 4)
-    gradients = GradientsOfStep([place], Opened(), Placeholders([], []))
+    gradients = GradientsOfStep([place], Opened())
     for size in (256, *[1] * 64):
         (parameter * size).sum().backward()
         gradients.move(place)
