@@ -24,8 +24,9 @@ _ADVICE = (
 def require_in_step(group: Group, action: str, flag: bool = False) -> bool:
     """Raise ModelError unless all ranks are about to do this `action`. Returns whether any of them has set `flag`."""
     recorder, own = group.calls.recorder, fingerprint(action)
+    numbers = np.array([own, ~own, flag], np.int64).view(np.uint64)  # a dtype that no other comparison has
     try:
-        largest, inverted_smallest, is_set = group.all_reduce(np.array([own, ~own, flag], np.int64), Op.MAX).tolist()
+        largest, inverted_smallest, is_set = group.all_reduce(numbers, Op.MAX).view(np.int64).tolist()
     except DifferentCallsError as error:
         raise out_of_step(group, action) from error
     if largest != ~inverted_smallest:

@@ -9,15 +9,19 @@ subclass returns the result of one process; what it does not know raises ModelEr
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from functools import cache, wraps
 from types import MethodWrapperType
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar, NoReturn, ParamSpec, TypeVar
 
 import torch
 from torch.optim.optimizer import _foreach_supported_types
 
 from hpctrain.errors import ModelError
+from hpctrain.nn.torch_autograd import eager
 from hpctrain.tracing.torch_pytree import tensors_in
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 plain = torch._C.DisableTorchFunctionSubclass
 """`with plain():` is a context in which all parts are ordinary tensors with the local values, as fast as those.
@@ -93,6 +97,7 @@ class TensorPart(torch.Tensor):
         raise ModelError(self.refusal(operation))
 
     @classmethod
+    @eager
     def __torch_function__(
         cls,
         func: Callable[..., Any],
@@ -132,6 +137,17 @@ def _marked_class(own: type[torch.Tensor], marks: tuple[type[TensorPart], ...]) 
     if own in _foreach_supported_types:  # or optimizers would update such parameters one by one on a GPU
         _foreach_supported_types.append(made)
     return made
+
+
+def on_plain_tensors(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorator: the function runs in `plain()`."""
+
+    @wraps(function)
+    def on_plain(*args: P.args, **kwargs: P.kwargs) -> T:
+        with plain():
+            return function(*args, **kwargs)
+
+    return on_plain
 
 
 def unmarked(tensor: torch.Tensor) -> torch.Tensor:

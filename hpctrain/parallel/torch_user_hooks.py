@@ -83,6 +83,14 @@ def without_hooks(modules: Iterable[torch.nn.Module]) -> Iterator[None]:
             hooks.update(given)
 
 
+def refuse_pickle() -> NoReturn:
+    """Raise ModelError, for a module whose hooks or methods communicate."""
+    raise ModelError(
+        "a model that ranks divide cannot be pickled, as by torch.save(model): save hpctrain.state_dict(model), or "
+        "pickle it after hpctrain.close(model)"
+    )
+
+
 def by_path(nest: Any, path: Path = ()) -> Iterator[tuple[Path, torch.Tensor]]:
     """Its tensors, in the order of `tensors_in`."""
     if is_tensor(nest):
@@ -148,10 +156,7 @@ class HookedCall:
 
     def __reduce__(self) -> NoReturn:
         """Raises ModelError."""
-        raise ModelError(
-            "a model that ranks divide cannot be pickled, as by torch.save(model): save hpctrain.state_dict(model), "
-            "or pickle it after hpctrain.close(model)"
-        )
+        refuse_pickle()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> HookedCall:
         """For the copy of the module."""

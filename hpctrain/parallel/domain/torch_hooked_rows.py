@@ -75,7 +75,7 @@ class HookedActivation(TensorPart):
             results = func(*args, **kwargs)
             for result in tensors_in(results):
                 if result.grad_fn is not None and not isinstance(result, TensorPart):
-                    self.mark(result, _pass=self._pass)
+                    HookedActivation.mark(result, _pass=self._pass)
                     if not self._pass.is_running:
                         result.register_hook(_refuse_gradient)  # type: ignore[no-untyped-call]
         return results

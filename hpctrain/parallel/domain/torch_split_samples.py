@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, count, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 import torch
@@ -32,6 +32,7 @@ from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.torch_same_samples import agree_on
+from hpctrain.parallel.torch_user_hooks import refuse_pickle
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 if TYPE_CHECKING:
@@ -119,6 +120,10 @@ class SplitSamples:
     def __deepcopy__(self, memo: object) -> SplitSamples:
         """Itself: a copy of the module, for example with averaged weights, refuses the same calls."""
         return self
+
+    def __reduce__(self) -> NoReturn:
+        """Raises ModelError."""
+        refuse_pickle()
 
     def mode(self) -> RowsMode:
         """A new mode for one pass."""

@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
 
 import torch
 
@@ -22,6 +22,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.in_step import require_in_step
 from hpctrain.parallel.tensor.placements import (
@@ -48,6 +49,7 @@ from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refus
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
 from hpctrain.parallel.torch_part import plain
 from hpctrain.parallel.torch_same_samples import agree_on
+from hpctrain.parallel.torch_user_hooks import refuse_pickle
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
 
@@ -281,7 +283,15 @@ class PlacedLayers:
         placed = [name for name in (*self.placements, *self._dropouts, *summed) if name in self._layers]
         readers = [name for name in self._found.readers if name in self._layers]
         whole = self._whole = WholeModule(
-            self._layers, self.parts, placed, counted, readers, self._found.layouts, self.axis, self._group
+            self._layers,
+            self._tensors,
+            self.parts,
+            placed,
+            counted,
+            readers,
+            self._found.layouts,
+            self.axis,
+            self._group,
         )
         self._undo += [whole.remove, partial(setattr, self, "_whole", None)]
         for chunk in chunks:
@@ -361,7 +371,7 @@ class PlacedLayers:
             refuse = partial(refuse_input_gradients, self._found.partial_inputs)
             self._undo.append(self.model.register_forward_pre_hook(refuse, with_kwargs=True).remove)
         if self._ranks:
-            agree = self.model.register_forward_pre_hook(lambda _, *given: self.agree(*given), with_kwargs=True)
+            agree = self.model.register_forward_pre_hook(_SameSamples(self), with_kwargs=True)
             self._undo.append(agree.remove)
 
     def _convert(self, name: str, convert: Convert) -> None:
@@ -391,6 +401,23 @@ class PlacedLayers:
         """See `agree_on`. All ranks of the axis."""
         with torch._C.DisableTorchFunction():  # on the domain axis, compare only the rows of this rank
             agree_on(self.model, [self._group], *given)
+
+
+@dataclass(frozen=True)
+class _SameSamples:
+    """A pre-hook of the module, and of its copies."""
+
+    layers: PlacedLayers
+
+    @eager
+    def __call__(self, _: Any, *given: Any) -> None:
+        self.layers.agree(*given)
+
+    def __deepcopy__(self, memo: object) -> _SameSamples:
+        return self
+
+    def __reduce__(self) -> NoReturn:
+        refuse_pickle()
 
 
 def copy_structure(model: torch.nn.Module) -> torch.nn.Module:

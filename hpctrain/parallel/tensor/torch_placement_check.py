@@ -198,7 +198,7 @@ def _refuse_blind(whole: RecordedPass, smallest: float) -> None:
             "(outputs must be tensors, or tuples, lists or mappings of them)"
         )
     for name, gradient in whole.gradients.items():
-        if gradient.dim() > 1 and is_same(gradient, torch.zeros_like(gradient), smallest):
+        if gradient.dim() > 1 and gradient.numel() and is_same(gradient, torch.zeros_like(gradient), smallest):
             raise ModelError(
                 f'example_inputs: the gradient of "{name}" is 0 for these samples, so errors on several ranks would '
                 "not be detected: use random numbers, several positions, or more samples; freeze unused parameters "

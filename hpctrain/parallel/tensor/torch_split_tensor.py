@@ -18,7 +18,6 @@ import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
 
-from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.parallel.tensor.torch_cut import Cut
@@ -60,7 +59,6 @@ class SplitTensor(TensorPart):
     def mark_weight(cls, tensor: torch.Tensor, cut: Cut, name: str) -> None:
         """Make a parameter or buffer, which has this rank's part, a `SplitTensor`."""
         cls.mark(tensor, _cut=cut, _label=f'"{name}"')
-        torch.nn.Parameter.data = _GUARDED_DATA  # type: ignore[assignment]
         hooks = tensor._backward_hooks or {}
         for key, hook in hooks.items():
             if is_users(hook):
@@ -98,7 +96,11 @@ class SplitTensor(TensorPart):
             if name in _SHAPES:
                 args = self._unfilled("meta"), *args[1:]
             result = func(*args, **kwargs)
-        return self.alias(result, self._cut, of_gradient) if name == "grad" and type(result) is torch.Tensor else result
+        return (
+            SplitTensor.alias(result, self._cut, of_gradient)
+            if name == "grad" and type(result) is torch.Tensor
+            else result
+        )
 
     @eager
     def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -120,7 +122,7 @@ class SplitTensor(TensorPart):
             with plain():
                 result = func(*args, **kwargs)
             if is_first and name in _CONVERSIONS and is_tensor(result) and result is not self:
-                self.mark(result, _cut=self._cut, _label=self._label)
+                SplitTensor.mark(result, _cut=self._cut, _label=self._label)
             return result
         if is_first and name.endswith("_like"):
             with plain():
@@ -145,7 +147,7 @@ class SplitTensor(TensorPart):
         """Like the layers of a copied model, it has the same part."""
         copy = memo[id(self)] = self._like(unmarked(self).detach().clone())
         vars(copy).update(deepcopy({key: value for key, value in vars(self).items() if key[0] != "_"}, memo))
-        self.mark(copy, _cut=self._cut, _label=f"a copy of {self._label}")
+        SplitTensor.mark(copy, _cut=self._cut, _label=f"a copy of {self._label}")
         return copy
 
     def _assign(self, values: torch.Tensor) -> None:
@@ -177,7 +179,7 @@ class SplitTensor(TensorPart):
         with plain():
             result = func(*each_tensor(args, own), **each_tensor(kwargs, own))
         if not in_place:
-            self.mark(result, _cut=cut, _label=self._label)
+            SplitTensor.mark(result, _cut=cut, _label=self._label)
         return result
 
     def _fits(self, other: torch.Tensor) -> bool:
@@ -203,20 +205,6 @@ class SplitTensor(TensorPart):
         return total / self.numel() if name == "mean" else total
 
 
-def _set_data(parameter: torch.Tensor, values: torch.Tensor) -> None:
-    """In `parameter.data = values` torch only asks the class of the parameter, which would silently become a part."""
-    if isinstance(values, SplitTensor) and not isinstance(parameter, TensorPart):
-        raise ModelError(
-            f"another parameter cannot share the memory of {values._label}, of which each rank has a part: instead "
-            "of `other.data = p.data` write `other.data.copy_(p.data)`, on all ranks"
-        )
-    _DATA.__set__(parameter, values)
-
-
-_DATA: Any = torch._C.TensorBase.data
-_GUARDED_DATA = property(_DATA.__get__, _set_data)
-
-
 class SplitView(TensorPart):
     """A view of a gathered `SplitTensor`, such as `p[0]` or `p.T`.
 
@@ -235,7 +223,7 @@ class SplitView(TensorPart):
             return func(self.detach().clone().requires_grad_(self.requires_grad), *args[1:])
         if name == "data=" or name in _WITHOUT_VALUES:
             if name == "data=" and args[0] is self:
-                self.unmark(self, "_viewed")
+                SplitView.unmark(self, "_viewed")
                 return func(*args)
             with plain():
                 return func(*args, **kwargs)

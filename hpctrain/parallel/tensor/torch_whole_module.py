@@ -31,6 +31,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.in_step import note_failure, out_of_step, require_in_step
+from hpctrain.parallel.tensor.torch_bypasses import close_bypasses
 from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
@@ -128,13 +129,23 @@ class _UsedInParts:
 
 @dataclass(frozen=True)
 class _Weight:
-    """A divided weight of a layer, or of a layer in it, which is `tensors[key]`."""
+    """A divided parameter or buffer of a layer."""
 
-    tensors: dict[str, Any]
+    layer: torch.nn.Module
     key: str
     name: str
     cut: Cut
     held: tuple[int, ...]
+
+    def place(self) -> dict[str, Any]:
+        """The dict that has it now: pruning makes it an attribute."""
+        for tensors in (self.layer._parameters, self.layer._buffers, vars(self.layer)):
+            if self.key in tensors:
+                return tensors
+        raise ModelError(
+            f'"{self.name}", of which each rank has a part, has got a parametrization or was deleted: do that before '
+            "hpctrain.distribute()"
+        )
 
 
 class WholeModule:
@@ -143,6 +154,7 @@ class WholeModule:
     def __init__(
         self,
         layers: Mapping[str, torch.nn.Module],
+        tensors: Mapping[str, torch.Tensor],
         parts: Mapping[str, Parts],
         placed: Collection[str],
         with_counts: Collection[str],
@@ -151,7 +163,7 @@ class WholeModule:
         axis: TensorAxis,
         group: Group,
     ) -> None:
-        """For the `layers` of a module by name, whose weights have these `parts`.
+        """For the `layers` of a module by name, whose divided `tensors` have these `parts`.
 
         Args:
             placed: the layers that need other ranks, or their own part of the inputs.
@@ -162,18 +174,16 @@ class WholeModule:
         """
         self.axis, self.group = axis, group
         group.calls.recorder.divides_model = True
+        close_bypasses()
         self.is_inside = False  # whether the module's own code is running
         self.shown = ShownTensors()
         self._is_in_pass = False
-        self._marked: list[torch.Tensor] = []
+        self._marked = [*tensors.values()]
         weights = []
         for name, held in parts.items():
             owner, _, key = name.rpartition(".")
-            tensors = layers[owner]._parameters if key in layers[owner]._parameters else layers[owner]._buffers
-            weights.append(_Weight(tensors, key, name, Cut.of(held, group), held_shape(held)))
-            if not isinstance(tensors[key], SplitTensor):
-                SplitTensor.mark_weight(tensors[key], weights[-1].cut, name)
-                self._marked.append(tensors[key])
+            weights.append(_Weight(layers[owner], key, name, Cut.of(held, group), held_shape(held)))
+            SplitTensor.mark_weight(tensors[name], weights[-1].cut, name)
         readers = {*readers, *(name.rpartition(".")[0] for name in parts)}
         above = {name: _with_parents(name) for name in (*placed, *readers)}
         collective = {parent for parents in above.values() for parent in parents}
@@ -196,7 +206,7 @@ class WholeModule:
             for key, child in layer._modules.items()
             if child in divided_calls
         ]
-        self._hooks = [layers[w.name.rpartition(".")[0]].register_load_state_dict_pre_hook(_load) for w in weights]
+        self._hooks = [layer.register_load_state_dict_pre_hook(_load) for layer in {w.layer for w in weights}]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> WholeModule:
         """For a copy of the module, which has the same ranks."""
@@ -211,8 +221,8 @@ class WholeModule:
             call.remove()
         for hook in self._hooks:
             hook.remove()
-        for tensor in self._marked:
-            SplitTensor.unmark_weight(tensor)
+        while self._marked:
+            SplitTensor.unmark_weight(self._marked.pop())
 
     @contextmanager
     def plain_weights(self) -> Iterator[None]:
@@ -401,17 +411,17 @@ class _SplitCall(HookedCall):
         """Whole weights in the place of its own, as from `torch.func.functional_call`, are reduced to their parts."""
         replaced = []
         for weight in weights:
-            tensor = weight.tensors.get(weight.key)
+            tensor = weight.place()[weight.key]
             if tensor is not None and not isinstance(tensor, SplitTensor) and tensor.shape != weight.held:
                 replaced.append((weight, tensor))
         try:
             for weight, tensor in replaced:
-                weight.tensors[weight.key] = _Split(weight.cut, f'"{weight.name}"').own(tensor)
+                weight.place()[weight.key] = _Split(weight.cut, f'"{weight.name}"').own(tensor)
             with plain():
                 return self._inner_forward(*args, **kwargs)
         finally:
             for weight, tensor in replaced:
-                weight.tensors[weight.key] = tensor
+                weight.place()[weight.key] = tensor
 
     @eager
     def conversions(self, nest: Any) -> Conversions:
