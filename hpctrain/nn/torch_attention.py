@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import sqrt
+from typing import Any
 
 import torch
 from torch.nn import functional
@@ -32,8 +33,9 @@ def attend(
     Dropout draws the mask of all heads and queries, as one process does. A `TorchFunctionMode` sees one function.
     """
     if has_torch_function((query, key, value)):
-        options = {"is_causal": is_causal, "dropout": dropout, "need_weights": need_weights, "scale": scale}
-        return handle_torch_function(attend, (query, key, value), query, key, value, mask, blocks=blocks, **options)  # type: ignore[no-any-return]
+        given = query, key, value, mask
+        named: dict[str, Any] = {"is_causal": is_causal, "dropout": dropout, "need_weights": need_weights}
+        return handle_torch_function(attend, given, *given, blocks=blocks, scale=scale, **named)
     if not dropout and not need_weights:
         return functional.scaled_dot_product_attention(query, key, value, mask, is_causal=is_causal, scale=scale), None
     scores = (query * (1 / sqrt(query.shape[-1]) if scale is None else scale)) @ key.mT

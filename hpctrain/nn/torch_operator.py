@@ -93,7 +93,7 @@ def _apply_to_each(operator: Operator, stack: torch.Tensor) -> torch.Tensor:
 
 def _apply_to_batched_gradients(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     """`is_grads_batched` and `vectorize` of `torch.autograd` use an older `vmap`, which has no rules for functions."""
-    level = torch._C._vmapmode_increment_nesting() - 1  # type: ignore[attr-defined]
-    torch._C._vmapmode_decrement_nesting()  # type: ignore[attr-defined]
+    level = torch._C._vmapmode_increment_nesting() - 1
+    torch._C._vmapmode_decrement_nesting()
     stack = torch._remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
     return torch._add_batch_dim(_apply_to_each(operator, stack), 0, level)

@@ -315,7 +315,8 @@ def dropout(
 
 def _ones_in_order_of(input: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
     """torch draws a mask in the order of the memory, and that of MultiheadAttention has positions first."""
-    order = sorted(range(input.dim()), key=lambda dim: -input.stride(dim) if all(input.stride()) else 0)
+    strides = input.stride()
+    order = sorted(range(input.dim()), key=lambda dim: -strides[dim] if all(strides) else 0)
     ones = input.new_ones([shape[dim] for dim in order])
     return ones.movedim(tuple(range(input.dim())), order)
 

@@ -110,8 +110,9 @@ def _of_lora(name: str, placement: LayerPlacement, layer: torch.nn.Module) -> It
         )
     assert isinstance(adapters, torch.nn.ModuleDict)
     yield f"{name}.base_layer", placement
+    of_adapter = replace(placement, for_loss=False) if isinstance(placement, Column) else placement
     for adapter in adapters:
-        yield f"{name}.{side}.{adapter}", replace(placement, for_loss=False) if side == "lora_B" else placement  # type: ignore[call-arg]
+        yield f"{name}.{side}.{adapter}", of_adapter
 
 
 def _of_attention(name: str) -> str:

@@ -182,8 +182,8 @@ def _losses(logits: torch.Tensor, targets: torch.Tensor, classes: SplitClasses, 
     logits = logits - apply_operator(one_each, logits.detach().amax(-1, keepdim=True)).amax(-1, keepdim=True)
     checked = torch.arange(classes.number, device=targets.device).index_select(0, targets.reshape(-1))
     of_target = (logits * _distribution(checked.reshape(targets.shape), classes, smoothing, logits.dtype)).sum(-1)
-    total, of_target = apply_operator(_of_ranks(axis), torch.stack([logits.exp().sum(-1), of_target]))
-    return total.log() - of_target
+    sums = apply_operator(_of_ranks(axis), torch.stack([logits.exp().sum(-1), of_target]))
+    return sums[0].log() - sums[1]
 
 
 def _of_ranks(axis: TensorAxis) -> Operator:
