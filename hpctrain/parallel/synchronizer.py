@@ -142,8 +142,7 @@ class Synchronizer:
 
     def serve_loop(self, model: Any) -> None:
         """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
-        if not self._read_gradients:
-            self._loop_gradients = self._trainable.type_gradients(model, self)
+        self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
 
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
@@ -153,20 +152,23 @@ class Synchronizer:
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have."""
-        if not self._loop_gradients:
-            yield
-            return
-        self._loop_gradients.begin_batch()
+        loop_gradients = self._loop_gradients
+        if loop_gradients:
+            loop_gradients.begin_batch()
         self._is_in_batch = True
+        self._trainable.expect_passes(self.plan.accumulation.num_micro_batches)
         try:
             yield
         except BaseException:
-            self._has_raised = self._has_raised or self._passes > 0
-            self._loop_gradients.forget()
+            if loop_gradients:
+                self._has_raised = self._has_raised or self._passes > 0
+                loop_gradients.forget()
             raise
         finally:
             self._is_in_batch = False
-        self._loop_gradients.end_batch()
+            self._trainable.expect_passes(1)
+        if loop_gradients:
+            loop_gradients.end_batch()
 
     def restart(self, *, is_used: bool) -> None:
         """Begin another average. `is_used`: whether the loop has kept the last one, to which it will be added."""

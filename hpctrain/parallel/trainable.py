@@ -187,8 +187,14 @@ class Trainable(Protocol):
     def take_changes(self) -> None:
         """Copy changes made to the model's gradients since `hand_back` to the buffers, including replaced arrays."""
 
-    def type_gradients(self, model: Any, synchronizer: Any) -> LoopGradients | None:
-        """Let a loop use the gradients of `model`, of which this is a stage or all, if its library can. All ranks."""
+    def serve_loop(self, model: Any, synchronizer: Any, *, are_whole: bool) -> LoopGradients | None:
+        """Let a user's loop use the gradients of `model`, of which this is a stage or all. All ranks.
+
+        Returns what it sees instead of them, unless they `are_whole` after each pass, or its library has no such type.
+        """
+
+    def expect_passes(self, number: int) -> None:
+        """From now on, this number of backward passes stands for one of a single process."""
 
     def owned_buffers(self) -> Sequence[Any]:
         """For each gradient buffer, the part of the weights that this rank updates: 1-D, in place."""

@@ -196,8 +196,11 @@ class NnTrainable:
             view[...] = value
             parameter.gradient = view
 
-    def type_gradients(self, model: Any, synchronizer: Any) -> None:
+    def serve_loop(self, model: Any, synchronizer: Any, *, are_whole: bool) -> None:
         """Does nothing: gradients are plain arrays, which may be changed until they are collected and sent."""
+
+    def expect_passes(self, number: int) -> None:
+        """Does nothing: parameters have no hooks."""
 
     def owned_buffers(self) -> Sequence[Any]:
         """For temporary buffers only this part is kept."""

@@ -15,9 +15,12 @@ import torch
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.checkpoint import CheckpointFunction
 
+from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
+from hpctrain.parallel.adapters.torch_gradient_graph import attach_graphs
+from hpctrain.parallel.adapters.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.torch_gradients import MissingGradients, gradients_of
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
@@ -93,6 +96,10 @@ class TorchTrainable:
         self.owned = [slice(part.start, part.start + len(part.weights)) for part in self._parts]
         self._gradients = gradients_of(self._places, self.buckets, plan)
         self._typed: TypedGradients | None = None
+        self._user_hooks: GradientHooks | None = None
+        self._replicas: Group | None = None  # those that differentiate gradients together, if the loop may
+        self._graphs: dict[torch.Tensor, torch.Tensor] = {}  # gradients of backward(create_graph=True)
+        self._has_graphs = False  # whether there were any
         self._missing_gradients = MissingGradients(named, plan.gradient_sync.gather, self._group.rank, warn)
         self._steps = [self._make_step(optimizer, plan) for optimizer in optimizers]
         for optimizer, step in zip(optimizers, self._steps, strict=True):
@@ -264,16 +271,40 @@ class TorchTrainable:
 
     def take_changes(self) -> None:
         """Copies them to the gradient buffers."""
+        with_graphs = self._parameters if self._has_graphs else ()
+        self._graphs = {p: p.grad for p in with_graphs if p.grad is not None and p.grad.requires_grad}
         self._gradients.take_changes()
+        for parameter, gradient in self._graphs.items():
+            parameter.grad = gradient
 
-    def type_gradients(self, model: torch.nn.Module, synchronizer: Synchronizer) -> TypedGradients:
-        """Each `p.grad` of `model`, which may have further stages, is a `GradientPart` from now on."""
+    def serve_loop(
+        self, model: torch.nn.Module, synchronizer: Synchronizer, *, are_whole: bool
+    ) -> TypedGradients | None:
+        """Unless they `are_whole`, each `p.grad` of `model` is a `GradientPart` from now on."""
+        plan = synchronizer.plan
+        are_averaged = plan.execution_mode.together and not plan.weight_sync.has_replicas
+        terms = Terms(of_replicas=are_averaged and self._group.size > 1, may_be_read=are_whole)
+        self._user_hooks = GradientHooks(self._names, self._parameters, terms)
+        self._user_hooks.wrap()
+        self._handles.append(self._user_hooks)
+        if are_whole:
+            if not plan.precision.sixteen_bits:
+                self._replicas = self._group if are_averaged else self._group.alone()
+            return None
         places: dict[torch.Tensor, tuple[str, ParameterPlace]] = {
             place.parameter: (name, place) for name, place in zip(self._names, self._places, strict=True)
         }
         self._typed = TypedGradients([*model.named_parameters()], places, self._parts, self._gradients, synchronizer)
         self._handles += self._typed.watch(self._nodes)
+        typed = weakref.proxy(self._typed)  # autograd keeps the hooks
+        terms.is_apart = lambda: typed.has_earlier
         return self._typed
+
+    def expect_passes(self, number: int) -> None:
+        """For the user's hooks of parameters."""
+        if self._user_hooks:
+            self._user_hooks.terms.of_micro_batches = number > 1
+            self._user_hooks.wrap()
 
     def before_step(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
         """Gives the owned parts to the optimizer. Raises ModelError for a gradient without a gradient buffer."""
@@ -286,6 +317,10 @@ class TorchTrainable:
             for parameter in group["params"]:
                 if parameter.grad is not None and parameter not in self._place_of:
                     raise ModelError(_untracked(self._model, parameter))
+        while self._graphs:  # they keep their graphs for optimizers such as AdaHessian, but may have been clipped
+            parameter, gradient = self._graphs.popitem()
+            place = self._place_of[parameter]
+            gradient.data.copy_(self.buckets[place.bucket].gradient_buffer[place.start : place.stop].view_as(gradient))
         self._steps[number].begin(gradients, self._state_changed[number])
 
     def after_step(self, number: int, raised: bool) -> None:
@@ -346,11 +381,13 @@ class TorchTrainable:
         if self._pass is None:
             self._begin_pass(parameter)
         place = self._place_of[parameter]
-        if parameter.grad is not None and parameter.grad.requires_grad:
-            raise ModelError(
-                "backward(create_graph=True) is not supported, because p.grad becomes the mean over ranks, which "
-                "cannot be differentiated again: use torch.autograd.grad(loss, parameters, create_graph=True)"
-            )
+        if torch.is_grad_enabled() and (gradient := parameter.grad) is not None and gradient.requires_grad:
+            if self._replicas is None:
+                raise ModelError(
+                    "backward(create_graph=True) needs whole gradients in full precision on each rank, which these "
+                    "settings do not give: use torch.autograd.grad(loss, parameters, create_graph=True)"
+                )
+            self._graphs[parameter] = gradient
         if place.bucket in self._left:
             parameter.grad = None
             raise ModelError(
@@ -381,7 +418,9 @@ class TorchTrainable:
             ) from None
         finally:
             parameter.grad = gradient
-        self._missing, self._left = [*self._num_in_bucket], set()
+        if self._user_hooks and not self._user_hooks.terms.of_micro_batches:
+            self._user_hooks.wrap()
+        self._missing, self._left, self._graphs = [*self._num_in_bucket], set(), {}
         end = partial(self._end_pass)
         self._pass = weakref.ref(end, partial(_on_dropped, weakref.ref(self)))
         torch.autograd.Variable._execution_engine.queue_callback(end)
@@ -391,7 +430,11 @@ class TorchTrainable:
         self._close_buckets()
         if self._on_demand:
             self._on_demand.end_pass()
+        graphs, self._graphs = self._graphs, {}
         self._hooks.end()
+        if graphs and self._replicas:
+            attach_graphs(self._parameters, graphs, self._replicas)
+            self._has_graphs = True
 
     def _close_buckets(self) -> None:
         for number, missing in enumerate(self._missing):

@@ -122,6 +122,7 @@ class TypedGradients:
         self._is_in_batch = self._more_passes_follow = False
         self._is_closed = False
         self.is_shown = True
+        plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         if self._in_stages:
             scale_stages(synchronizer.optimizers, [entry.parameter for entry in self._entries if not entry.is_here])
 

@@ -479,12 +479,45 @@ def test_a_rank_without_a_batch_must_clear_those_of_a_numpy_model_too(nodes: Gro
         train(nodes.rank > 0)
 
 
-def test_a_gradient_that_is_to_be_differentiated_is_refused(nodes: Group) -> None:
-    """A loss of means has other gradients than that of a rank alone."""
-    model = make_model()
-    hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=nodes)
+def test_a_part_of_a_gradient_cannot_be_differentiated(nodes: Group) -> None:
+    model, _ = make_trained(group=nodes, shard="gradients")
     with pytest.raises(hpctrain.ModelError, match=r"use torch.autograd.grad\(loss, parameters, create_graph=True\)"):
         loss_of(model, 0).backward(create_graph=True)
+
+
+class Curved(torch.optim.SGD):
+    """Differentiates the gradients in its step, as AdaHessian does."""
+
+    def step(self, closure: Any = None) -> None:
+        parameters = self.param_groups[0]["params"]
+        gradients = [parameter.grad for parameter in parameters]
+        products = torch.autograd.grad(gradients, parameters, [*map(torch.ones_like, gradients)])
+        with torch.no_grad():
+            for gradient, product in zip(gradients, products, strict=True):
+                gradient /= 1 + product.abs()
+        super().step(closure)
+
+
+@pytest.mark.filterwarnings("ignore:Using backward.. with create_graph", "ignore:ranks do not share")
+@pytest.mark.parametrize("optimizer_class", [torch.optim.SGD, Curved])
+def test_the_mean_gradient_can_be_differentiated(nodes: Group, optimizer_class: type[torch.optim.SGD]) -> None:
+    """Each rank has its own samples."""
+
+    def train(steps: range, **distributed: Any) -> torch.Tensor:
+        model = make_model()
+        optimizer = optimizer_class(model.parameters(), lr=0.1)
+        if distributed:
+            hpctrain.distribute(model, optimizer, **distributed)
+        for _ in range(2):
+            optimizer.zero_grad()
+            (sum(loss_of(model, step) for step in steps) / len(steps)).backward(create_graph=True)
+            if optimizer_class is torch.optim.SGD:
+                sum(parameter.grad.square().sum() for parameter in model.parameters()).sqrt().backward()
+            optimizer.step()
+        return weights_of(model)
+
+    found = train(range(nodes.rank, nodes.rank + 1), group=nodes)
+    torch.testing.assert_close(found, train(range(nodes.size)), rtol=1e-11, atol=1e-12)
 
 
 def test_an_optimizer_that_was_not_distributed_is_refused(group: Group) -> None:

@@ -295,3 +295,52 @@ def test_a_norm_on_one_rank_alone_is_refused_on_all(group: Group, mesh: str) -> 
             log_and_step(loop)
         with pytest.raises(hpctrain.ModelError, match=r'gradient of "first.weight", .* use p.grad.clone\(\)'):
             loop.model.first.weight.grad.data_ptr()
+
+
+def masked(gradient: torch.Tensor) -> torch.Tensor:
+    assert gradient.isfinite().all()
+    gradient = gradient.nan_to_num() * (torch.arange(6) % 2)
+    gradient[0] = 0
+    return gradient - gradient.mean()
+
+
+def mask_in_place(parameter: torch.Tensor) -> None:
+    parameter.grad.mul_(torch.arange(6) % 2)
+
+
+def normalise(parameter: torch.Tensor) -> None:
+    parameter.grad /= parameter.grad.norm().item()
+
+
+@pytest.mark.many_cases
+@pytest.mark.filterwarnings("ignore:no gradient of")
+@pytest.mark.parametrize("mesh", ["replicas", "accumulating", "shard=parameters", "tensor", "stages"])
+def test_hooks_of_parameters_may_be_linear(group: Group, mesh: str) -> None:
+    def with_hooks(loop: Loop) -> list[torch.Tensor]:
+        loop.model.entry.bias.register_hook(masked)
+        loop.model.exit.bias.register_post_accumulate_grad_hook(mask_in_place)
+        return trained(loop, accumulating)
+
+    with loop_on(group, mesh) as loop:
+        torch.testing.assert_close(with_hooks(loop), with_hooks(Loop()), rtol=1e-9, atol=1e-11)
+
+
+@pytest.mark.parametrize("mesh", ["replicas", "shard=gradients"])
+@pytest.mark.parametrize("hook", [lambda gradient: gradient.clamp(-1e3, 1e3), normalise], ids=["clamp", "normalise"])
+def test_other_hooks_are_refused(group: Group, mesh: str, hook: Callable[[torch.Tensor], Any]) -> None:
+    with loop_on(group, mesh) as loop:
+        weight = loop.model.first.weight
+        (weight.register_post_accumulate_grad_hook if hook is normalise else weight.register_hook)(hook)
+        with pytest.raises(hpctrain.ModelError, match=r'hook of "first.weight" gets the gradient of one replica'):
+            loop.backward(1)
+
+
+@pytest.mark.filterwarnings("ignore:no gradient of")
+def test_hooks_of_plain_replicas_may_read_their_own_gradient(group: Group) -> None:
+    """As with torch's DistributedDataParallel, for logs."""
+    with loop_on(group, "replicas") as loop:
+        seen: list[torch.Tensor] = []
+        loop.model.first.bias.register_hook(lambda gradient: seen.extend([gradient.clone(), gradient.norm()]))
+        loop.backward(1)
+        assert np.linalg.norm(seen[0].numpy()) == pytest.approx(seen[1].item())
+        torch.testing.assert_close(group.all_reduce(seen[0].clone(), "mean"), loop.model.first.bias.grad)
