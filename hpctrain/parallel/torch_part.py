@@ -68,11 +68,11 @@ class TensorPart(torch.Tensor):
 
     @classmethod
     def unmark(cls, tensor: torch.Tensor, *attributes: str) -> None:
-        """Undo `mark`, and delete these attributes. Other tensors stay as they are."""
+        """Undo `mark`, and delete these attributes."""
         if isinstance(tensor, cls):
             tensor.__class__ = _marked_class(tensor._own_class, tuple(m for m in tensor._marks if m is not cls))
-            for attribute in attributes:
-                del tensor.__dict__[attribute]
+        for attribute in attributes:
+            tensor.__dict__.pop(attribute, None)
 
     def refusal(self, operation: str) -> str:
         """The message for an operation that is not supported, such as "norm": why, and what to write."""
