@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from hpctrain.parallel.distribute import distribute as distribute
     from hpctrain.parallel.distribute import gradient_norm as gradient_norm
     from hpctrain.parallel.plan import Plan as Plan
+    from hpctrain.parallel.state_dict import load_state_dict as load_state_dict
+    from hpctrain.parallel.state_dict import state_dict as state_dict
     from hpctrain.parallel.tensor.check_placements import check_placements as check_placements
     from hpctrain.parallel.tensor.placements import classes as classes
     from hpctrain.parallel.tensor.placements import column as column
@@ -84,6 +86,8 @@ _HOMES = {
     "consensus": "hpctrain.parallel.distribute",
     "distribute": "hpctrain.parallel.distribute",
     "gradient_norm": "hpctrain.parallel.distribute",
+    "state_dict": "hpctrain.parallel.state_dict",
+    "load_state_dict": "hpctrain.parallel.state_dict",
     "check_placements": "hpctrain.parallel.tensor.check_placements",
     "forward_backward": "hpctrain.parallel.torch_forward_backward",
     "replica": "hpctrain.parallel.torch_forward_backward",

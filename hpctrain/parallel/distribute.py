@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything
@@ -107,6 +108,7 @@ def distribute(
         return {**settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
+    groups = [[[*own["params"]] for own in getattr(one, "param_groups", ())] for one in one_or_more(optimizer)]
     if isinstance(strategy, Plan):
         check_arguments(arguments)
         _materialize(model)
@@ -114,6 +116,7 @@ def distribute(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
         synchronizer.serve_loop(model)
+        _keep_state_whole(model, synchronizer, groups)
         register(model, optimizer, synchronizer)
         return model, optimizer
 
@@ -123,9 +126,11 @@ def distribute(
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
     divisible: LoopModule | NnLoopModel
     if is_torch(model):
+        from hpctrain.parallel.adapters.torch_loaded_parts import check_optimizer_parts
         from hpctrain.parallel.torch_user_module import LoopModule
 
         module: Any = model
+        check_optimizer_parts(module, one_or_more(optimizer), group, mesh)
         given = None if has_own else placed
         divisible = LoopModule(module, example_inputs, given, one_or_more(optimizer), parallel, seed)
     else:
@@ -154,8 +159,16 @@ def distribute(
     if stage.model is not model:
         synchronizer.stage = getattr(divisible, "stage", None)
         register_cut(model)
+    _keep_state_whole(model, synchronizer, groups)
     register(model, optimizer, synchronizer)
     return model, optimizer
+
+
+def _keep_state_whole(model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]]) -> None:
+    if is_torch(model):
+        from hpctrain.parallel.adapters.torch_loop_state import TorchLoopState
+
+        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
@@ -212,9 +225,19 @@ def consensus(model: Any, *, rank0_only: bool = False) -> AbstractContextManager
 
 @contextmanager
 def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None]:
-    plan, stage = synchronizer.plan, synchronizer.stage
+    plan, stage, state = synchronizer.plan, synchronizer.stage, synchronizer.loop_state
     is_wanted = not (rank0_only and plan.world.rank)
-    with synchronizer.consensus(), stage.whole(plan.axes["pipeline"], is_wanted=is_wanted) if stage else nullcontext():
+    with ExitStack() as stack:
+        if state:
+            stack.enter_context(
+                synchronizer.gathering.entered(partial(state.with_master_weights, rank0_only=rank0_only))
+            )
+        stack.enter_context(synchronizer.consensus())
+        if stage:
+            whole = partial(stage.whole, plan.axes["pipeline"], is_wanted=is_wanted)
+            stack.enter_context(synchronizer.gathering.entered(whole))
+        if state:
+            stack.enter_context(state.serving())
         yield
 
 

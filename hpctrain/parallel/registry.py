@@ -77,6 +77,18 @@ def synchronizer_of(model: Any, caller: str) -> Synchronizer:
     return synchronizer
 
 
+def distributed_in(model: Any) -> list[tuple[Any, Synchronizer]]:
+    """The distributed models that have parameters in common with `model`, each with its synchronizer."""
+    parameters = [parameter for _, parameter in model.named_parameters()]
+    found = [(whole, entry.synchronizer()) for whole, entry in _MODELS.items() if entry.first_of(parameters)]
+    return [(whole, synchronizer) for whole, synchronizer in found if synchronizer]
+
+
+def is_synchronized(optimizer: Any) -> bool:
+    """Whether it is an optimizer of a distributed model."""
+    return any(optimizer in entry.optimizers for entry in _MODELS.values())
+
+
 def is_distributed_whole(model: Any) -> bool:
     """Whether `distribute` got this very model, and has not cut it into stages."""
     return any(model is known for known in _MODELS) and model not in _CUT

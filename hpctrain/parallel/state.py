@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from itertools import chain
 from math import prod
 from typing import Any, Protocol
+from zlib import crc32
 
 import numpy as np
 
@@ -184,6 +185,11 @@ def full_state(comm: Communicator, segments: Iterable[Segment]) -> Iterator[tupl
 
     An array may use memory of rank 0's own state.
     """
+    return ((name, array) for name, array in arrays_in_turn(comm, segments) if comm.rank == 0)
+
+
+def arrays_in_turn(comm: Communicator, segments: Iterable[Segment]) -> Iterator[tuple[str, np.ndarray]]:
+    """Same as `full_state`, in the order of names; other ranks get an empty array for each."""
     mine = {
         (segment.name, *(cut.start for cut in box)): (segment.global_shape, box, values)
         for segment in segments
@@ -202,6 +208,7 @@ def full_state(comm: Communicator, segments: Iterable[Segment]) -> Iterator[tupl
             for place, (rank, _) in holders[name].items():
                 if rank == comm.rank:
                     comm.send(np.ascontiguousarray(mine[place][2][...]).reshape(-1), 0)
+            yield name, np.empty(0, dtype)
             continue
         array = np.empty(shape, dtype)
         for place, (rank, box) in holders[name].items():
@@ -284,19 +291,35 @@ class ArrayKind:
     dtype: str
 
 
-class WholeState:
-    """Implements `StateSource`: every rank has all arrays."""
+class GivenState:
+    """Implements `StateSource`: arrays in host memory.
+
+    Attributes:
+        values: the arrays, by name.
+    """
+
+    def __init__(self, values: dict[str, np.ndarray]) -> None:
+        self.values = values
+        self.arrays: Mapping[str, ArrayKind] = {name: ArrayKind(x.shape, x.dtype.name) for name, x in values.items()}
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        """Returns a copy."""
+        return np.array(self.values[name][slices or ...], order="C")
+
+
+class WholeState(GivenState):
+    """Every rank has all arrays."""
 
     def __init__(self, group: Group, segments: Iterable[Segment]) -> None:
         """Collect the parts of all ranks of `group`. All ranks."""
         whole = {name: np.array(array, order="C") for name, array in full_state(group.comm, segments)}
-        kinds = {name: ArrayKind(array.shape, array.dtype.name) for name, array in whole.items()}
-        self.arrays: Mapping[str, ArrayKind] = group.comm.gather_objects(kinds)[0]
-        self._values = {name: whole.get(name, np.empty(its.shape, its.dtype)) for name, its in self.arrays.items()}
-        for array in self._values.values():
+        kinds = group.comm.gather_objects({name: (array.shape, array.dtype.name) for name, array in whole.items()})[0]
+        super().__init__({name: np.empty(*kind) for name, kind in kinds.items()} if group.rank else whole)
+        for array in self.values.values():
             if array.size:
                 group.broadcast(array.reshape(-1).view(np.uint8))
 
-    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
-        """Returns a copy."""
-        return np.array(self._values[name][slices or ...])
+
+def checksum(array: np.ndarray) -> int:
+    """Of its bits."""
+    return crc32(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)

@@ -4,25 +4,35 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.errors import CommunicationError, ModelError, SettingsError
+from hpctrain.errors import CommunicationError, HpctrainError, ModelError, SettingsError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.gradient_norm import gradient_norm, norm_of_whole, scale_down, sum_of_norms
+from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients
-from hpctrain.parallel.trainable import BackwardHooks, LoopGradients, Notes, SplitLayers, one_or_more, refuse_pass
+from hpctrain.parallel.trainable import (
+    BackwardHooks,
+    LoopGradients,
+    LoopState,
+    Notes,
+    SplitLayers,
+    Trainable,
+    one_or_more,
+    refuse_pass,
+)
 from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
 
@@ -46,6 +56,9 @@ class Synchronizer:
         chunks: used by `forward_backward`, from its first call on.
         layers: the layers of a user's model that are divided among ranks.
         stage: of a user's module in a pipeline.
+        parts: this rank's part of each of their tensors, by name.
+        loop_state: of a torch module in the user's loop.
+        gathering: the contexts of `consensus` in which this rank has weights of others.
     """
 
     def __init__(
@@ -70,7 +83,9 @@ class Synchronizer:
         self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
         self._read_gradients = read_gradients
         self._clip_norm = clip_norm
-        self._parts = by_every_name(model, plan.parts)
+        self.parts = by_every_name(model, plan.parts)
+        self.loop_state: LoopState | None = None
+        self.gathering, self._agreeing = OpenContexts(), OpenContexts()
         self.num_steps = 0
         self.gradient_norm = math.nan
         self.join_hooks: JoinHooks = EvenSteps()
@@ -105,6 +120,11 @@ class Synchronizer:
         self._handles: list[Any] = []  # hooks
         for number, its in enumerate(self.optimizers):
             self._handles.append(StepHooks(its, partial(self._before_step, number), partial(self._after_step, number)))
+
+    @property
+    def trainable(self) -> Trainable:
+        """The model and its optimizers on this rank."""
+        return self._trainable
 
     @property
     def trained(self) -> Sequence[str]:
@@ -368,7 +388,21 @@ class Synchronizer:
         self._trainable.restore_weights()
         if not self.plan.weight_sync.has_replicas or len(self._to_step) == len(self.optimizers):
             self.plan.weight_sync.before_step()
-        self._trainable.before_step(number, gradients)
+        if self.loop_state:
+            self.loop_state.begin_step(number)
+        try:
+            self._trainable.before_step(number, gradients)
+        except HpctrainError:
+            self._end_step(number)
+            raise
+
+    def _end_step(self, number: int) -> None:
+        if self.loop_state:
+            self.loop_state.end_step(number)
+
+    def local(self) -> AbstractContextManager[object]:
+        """Context in which optimizers have only what this rank has, as in a step."""
+        return self.loop_state.local() if self.loop_state else nullcontext()
 
     def means(self) -> Sequence[Any]:
         """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
@@ -434,7 +468,10 @@ class Synchronizer:
             self._loop_gradients.end_step(is_last=not self._to_step)
         if not self.plan.weight_sync.has_replicas or not self._to_step:
             self.plan.weight_sync.after_step()
-        self._verification.after_step()
+        try:
+            self._verification.after_step()
+        finally:
+            self._end_step(number)
         if not self._to_step:
             self._gradients = ()
             if not self._read_gradients and not self._loop_gradients:
@@ -447,9 +484,38 @@ class Synchronizer:
 
         Afterwards, ranks with their own weights and buffers have these again.
         """
-        weight_sync, layers = self.plan.weight_sync, self.layers
-        with self._agreed(), weight_sync.materialized(), layers.whole() if layers else nullcontext():
+        with (
+            self._agreeing.entered(self._agreed),
+            self.gathering.entered(self.plan.weight_sync.materialized),
+            self.gathering.entered(self.layers.whole if self.layers else nullcontext),
+        ):
             yield
+
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Context in which each rank has its part of the common model, with the changes of the loop. All ranks.
+
+        It may be inside `consensus`.
+        """
+        with self.gathering.left():
+            self._take_in_weights()
+            with nullcontext() if self._agreeing else self._agreed():
+                yield
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Context in which ranks may replace their parts of the state; the strategy starts again from it. All ranks."""
+        with self.gathering.left(), self._agreeing.left():
+            with self.settled():
+                self.plan.world.comm.idle_barrier()  # no rank reads shared memory any more
+            yield
+            self.plan.weight_sync.start_again()
+            self.plan.world.comm.idle_barrier()
+
+    def _take_in_weights(self) -> None:
+        self._trainable.take_in_weights()
+        if self.plan.execution_mode.together and not self.plan.weight_sync.has_replicas:
+            self.plan.weight_sync.before_step()  # ranks may have changed weights in shared memory
 
     @contextmanager
     def _agreed(self) -> Iterator[None]:
@@ -464,14 +530,26 @@ class Synchronizer:
         If each rank has its own optimizer state, it is that of rank 0. Read it inside the context.
         """
         with self._agreed():
-            yield in_whole_arrays(self._segments(), self._parts)
+            yield self.whole_segments()
+
+    def whole_segments(self) -> Iterator[Segment]:
+        """What `full_state` yields, in that context or in `settled`."""
+        return in_whole_arrays(self._segments(), self.parts)
+
+    def in_whole_model(self, segments: Iterable[Segment]) -> Iterator[Segment]:
+        """Segments of this rank's arrays as those of the whole model, without copies of tied weights."""
+        return in_whole_arrays((x for x in segments if not self.is_counted_elsewhere(x.name)), self.parts)
+
+    def is_counted_elsewhere(self, name: str) -> bool:
+        """Whether an array of the state belongs to tied weights that an earlier stage updates."""
+        return is_of(self._tied.counted_elsewhere, name)
 
     def _segments(self) -> Iterator[Segment]:
         """Same as `full_state`, with the arrays of the model on this rank."""
         has_optimizer = self.plan.axes["data"].rank == 0 or not self.plan.weight_sync.has_replicas
         of_model = (its for its in self._trainable.state.segments() if has_optimizer or its.kind == "model")
         segments = chain(of_model, self.plan.weight_sync.optimizer_state())
-        return (its for its in segments if not is_of(self._tied.counted_elsewhere, its.name))
+        return (its for its in segments if not self.is_counted_elsewhere(its.name))
 
     def load_full_state(self, source: StateSource) -> None:
         """Load model and optimizers from `source`, which may have been written by any number of ranks. All ranks.
@@ -479,7 +557,7 @@ class Synchronizer:
         Raises CheckpointError, on every rank, if it is of another model or optimizer.
         """
         world = self.plan.world
-        own = of_rank(source, self._parts, self.plan.axes["pipeline"], self._trainable)
+        own = of_rank(source, self.parts, self.plan.axes["pipeline"], self._trainable)
         # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
         RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
 
@@ -494,13 +572,13 @@ class Synchronizer:
         self._clear_up()
         if any(self.plan.world.comm.gather_objects(self._passes > 0)):
             self.drop_step()  # its gradients may still be in transfer
-        self._trainable.take_in_weights()
-        if self.plan.execution_mode.together and not self.plan.weight_sync.has_replicas:
-            self.plan.weight_sync.before_step()  # ranks may have changed weights in shared memory
-        with self._agreed():
-            of_stage = with_tied(self._segments(), self._tied, self.plan.world)
-            state = WholeState(self.plan.axes["data"], of_stage)
-        self._trainable.close(state)
+        with self.local():
+            with self.settled():
+                of_stage = with_tied(self._segments(), self._tied, self.plan.world)
+                state = WholeState(self.plan.axes["data"], of_stage)
+            self._trainable.close(state)
+        if self.loop_state:
+            self.loop_state.close()
         for handle in self._handles:
             handle.remove()
         if self.layers:

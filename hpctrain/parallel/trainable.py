@@ -140,6 +140,28 @@ class BackwardHooks:
     raised: Callable[[], None]
 
 
+class LoopState(Protocol):
+    """Makes the state of a model and its optimizers look like that of one process to the user's loop."""
+
+    def begin_step(self, number: int) -> None:
+        """Make this optimizer have only what this rank has."""
+
+    def end_step(self, number: int) -> None:
+        """Undo `begin_step`."""
+
+    def local(self) -> AbstractContextManager[object]:
+        """Context in which all optimizers have only what this rank has."""
+
+    def with_master_weights(self, *, rank0_only: bool) -> AbstractContextManager[object]:
+        """Context in which `model.state_dict()` can have the float32 weights of mixed precision. All ranks."""
+
+    def serving(self) -> AbstractContextManager[object]:
+        """Context in which any rank may call `optimizer.state_dict()`, and gets the whole. All ranks."""
+
+    def close(self) -> None:
+        """Leave model and optimizers with what this rank has."""
+
+
 class Trainable(Protocol):
     """A model whose gradients can be collected in buckets, and optimizers that can update a part of them."""
 

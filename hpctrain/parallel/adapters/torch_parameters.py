@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -104,6 +104,14 @@ def cut_pieces(owned: torch.Tensor, start: int, elements: Sequence[slice]) -> li
 def options_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Mapping[str, Any]]:
     """The parameter group of each parameter, with its learning rate and other options."""
     return {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+
+
+def persistent_tensors(model: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Parameters, and buffers that belong to the state of a module, with each of their names."""
+    for path, module in model.named_modules(remove_duplicate=False):
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            if tensor is not None and name not in module._non_persistent_buffers_set:
+                yield f"{path}.{name}" if path else name, tensor
 
 
 def dtypes_of(tensor: torch.Tensor) -> tuple[str, ...]:

@@ -5,14 +5,14 @@ model uses 16 bits. Its state is stored in one flat array for each bucket:
 
 - in shared memory of a node, or on a rank that owns everything: `state_dict()` is then complete on every such rank,
   without communication;
-- sharded, with only the own part: outside of a step the optimizer then shows no state, except for an empty dict by
-  which it is noticed if the loop clears the state. `state_dict()` gathers it on rank 0, so all ranks must call it.
+- sharded, with only the own part: outside of a step the optimizer then has a `HiddenState` for each parameter.
+  `state_dict()` gathers the state on every rank, so all must call it.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Protocol
 
@@ -20,9 +20,10 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
-from hpctrain.comm.communicator import Communicator
+from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
+from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_parameters import (
     NUMBERS,
     Name,
@@ -36,7 +37,8 @@ from hpctrain.parallel.adapters.torch_parameters import (
 )
 from hpctrain.parallel.adapters.torch_whole_step import StateSlice, like_state, shown_by
 from hpctrain.parallel.memory import StateMemory
-from hpctrain.parallel.state import Segment, StateSource, full_state, read_elements
+from hpctrain.parallel.state import Segment, StateSource, WholeState, read_elements
+from hpctrain.parallel.torch_part import plain
 
 Found = Mapping[Name, str]
 """The names of the arrays of an optimizer's state in a checkpoint."""
@@ -93,7 +95,9 @@ class PieceStep:
         weights: Sequence[torch.Tensor | None],
         has_gradient: Callable[[torch.Tensor], bool],
         memory: StateMemory,
-        comm: Communicator | None,
+        group: Group | None,
+        *,
+        hides: bool = False,
     ) -> None:
         """Args:
         optimizer: whose steps these are.
@@ -103,7 +107,8 @@ class PieceStep:
         weights: for each bucket, 1-D, the weights that the model uses; None if they are gathered for each use.
         has_gradient: returns for a parameter whether any rank has a gradient in this step.
         memory: where the state is stored.
-        comm: the ranks that together have the state, each a part; None if some rank has all of it.
+        group: the ranks that together have the state, each a part; None if some rank has all of it.
+        hides: whether the loop has this optimizer, and must not use the state that is on this rank.
         """
         self._optimizer = optimizer
         self._places = places
@@ -113,28 +118,32 @@ class PieceStep:
         ]
         self._has_gradient = has_gradient
         self._memory = memory
-        self._comm = comm
+        self._group, self._hides = group, hides
+        self.is_sharded = group is not None
+        self._shapes = [tuple(place.parameter.shape) for place in places]  # in `consensus` they may be whole ones
         self._index: dict[torch.Tensor, int] = {place.parameter: index for index, place in enumerate(places)}
         self.pieces = pieces
         self._piece_state: defaultdict[torch.Tensor, dict[str, Any]] = defaultdict(dict)
         self._flat: dict[tuple[int, str, torch.dtype], torch.Tensor] = {}  # kept also while unused
         self._kept: set[Name] = set()  # states stored there
         self._shown: dict[Name, torch.Tensor] = {}  # states shown in the optimizer outside of steps
-        self._empty: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if there is state, but not all of it here
+        self._hidden: dict[torch.Tensor, HiddenState] = {}  # what is shown if not all of the state is here
         self._known: set[object] = set()  # situations in which the resulting state is known
         self._addresses = [0] * len(parts)  # addresses of the pieces' gradients
         self._handles: list[RemovableHandle] = []
-        if comm is not None:
+        if group is not None:
             self._handles.append(optimizer.register_state_dict_pre_hook(self._before_state_dict))
             self._handles.append(optimizer.register_state_dict_post_hook(self._after_state_dict))
+        if hides:
+            self._handles.append(optimizer.register_load_state_dict_pre_hook(_without_hidden))
 
     def is_foreign(self) -> bool:
         """Whether the optimizer's state was changed from outside, for example by load_state_dict()."""
         state = self._optimizer.state
-        num_found = sum(len(values) for parameter, values in state.items() if parameter in self._index)
+        num_found = sum(map(dict.__len__, (values for parameter, values in state.items() if parameter in self._index)))
         return (
             num_found != len(self._shown)
-            or any(state.get(parameter) is not empty for parameter, empty in self._empty.items())
+            or any(state.get(parameter) is not hidden for parameter, hidden in self._hidden.items())
             or any(
                 state[self._places[index].parameter].get(name) is not value
                 for (index, name), value in self._shown.items()
@@ -163,6 +172,7 @@ class PieceStep:
         self._swap_out()
         if self._situation not in self._known and self._keep_new(raised):
             self._known.add(self._situation)
+            self._show_hidden()
         for part, weights in self._copies:
             weights[part.start : part.start + len(part.weights)] = part.weights
         if self._copies:  # their gradients are copies too
@@ -190,10 +200,10 @@ class PieceStep:
         if self._memory.is_whole:
             yield from shown_by(self._optimizer, self._places)
             return
-        if self._comm is not None and any(self._comm.gather_objects(self.is_foreign())):
+        if self._group is not None and any(self._group.comm.gather_objects(self.is_foreign())):
             self.take_over()
         for index, kind in sorted(self._kept):
-            pieces, shape = self.pieces[index], tuple(self._places[index].parameter.shape)
+            pieces, shape = self.pieces[index], self._shapes[index]
             value = self._piece_state[pieces[0].weights][kind]
             if kind in NUMBERS:
                 if pieces[0].elements[0].start == 0:
@@ -221,6 +231,8 @@ class PieceStep:
         }
         self._forget()
         self._lay(likes, read)
+        if likes:
+            self._show_hidden()
 
     def _give_gradients(self, gradients: Sequence[torch.Tensor]) -> None:
         """Gradients are views of the gradient buffers; 16-bit gradients are copied in each step."""
@@ -278,10 +290,11 @@ class PieceStep:
                 # a loaded state has the dtype of the model's weights
                 own = self._parts[self._places[index].bucket].weights
                 on_cpu = own.device.type == "cpu"  # also if the model is not on the CPU: a server's
-                for kind, its in values.items():
+                for kind, its in visible(values).items():
                     found[index, kind] = its.to(own) if kind not in NUMBERS else its.cpu() if on_cpu else its
-        names = sorted(found)
-        gathered = self._comm.gather_objects(names) if self._comm else self._memory.gather(names)
+        unchanged = {self._index[p] for p, hidden in self._hidden.items() if self._optimizer.state.get(p) is hidden}
+        names = sorted(found), sorted(unchanged)
+        gathered = self._group.comm.gather_objects(names) if self._group else self._memory.gather(names)
         if any(its != names for its in gathered):
             raise CommunicationError(
                 "the optimizer's state was changed on some ranks only: load the same state_dict() on all of them"
@@ -290,14 +303,25 @@ class PieceStep:
         def shown(index: int, kind: str, piece: ParameterPiece) -> torch.Tensor:
             return found[index, kind] if kind in NUMBERS else piece.of(found[index, kind])
 
-        self._forget()
+        self._forget(unchanged)
         self._lay(found, shown)
+        if found or unchanged:
+            self._show_hidden()
 
-    def _forget(self) -> None:
-        """Delete the state."""
+    def _forget(self, keep: Collection[int] = ()) -> None:
+        """Delete the state, except that of the parameters with these numbers."""
         self._hide_state()
-        for its in (self._shown, self._empty, self._kept, self._known, self._piece_state):
+        for its in (self._shown, self._hidden, self._known):
             its.clear()
+        self._kept = {name for name in self._kept if name[0] in keep}
+        for piece in (piece for index, pieces in enumerate(self.pieces) if index not in keep for piece in pieces):
+            self._piece_state.pop(piece.weights, None)
+
+    def _show_hidden(self) -> None:
+        if self._hides:
+            own = filter(self._index.__contains__, options_of(self._optimizer))
+            self._hidden = {parameter: HiddenState() for parameter in own}
+            self._optimizer.state.update(self._hidden)
 
     def _lay(
         self, likes: Mapping[Name, torch.Tensor], value_of: Callable[[int, str, ParameterPiece], torch.Tensor]
@@ -314,7 +338,7 @@ class PieceStep:
             self._kept.add((index, kind))
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
-                view = flat[index] if is_number else flat[place.start : place.stop].view(place.parameter.shape)
+                view = flat[index] if is_number else flat[place.start : place.stop].view(self._shapes[index])
                 self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = in_own_storage(view)
             for piece in pieces:
                 value = value_of(index, kind, piece)
@@ -325,9 +349,6 @@ class PieceStep:
                 else:
                     target = value.clone()
                 self._piece_state[piece.weights][kind] = target.copy_(value)
-        if self._kept and not self._memory.is_whole:
-            self._empty = self._empty or {self._places[min(self._kept)[0]].parameter: {}}
-            self._optimizer.state.update(self._empty)
 
     def _room(self, index: int, kind: str, like: torch.Tensor) -> tuple[torch.Tensor, int]:
         """The memory of a state, and the first element of this rank's part.
@@ -342,13 +363,15 @@ class PieceStep:
         return self._flat[key], 0 if bucket < 0 else self._parts[bucket].start - kept.start
 
     def _before_state_dict(self, _: torch.optim.Optimizer) -> None:
-        """Show the complete state of all ranks in the optimizer of rank 0, in host memory. All ranks."""
-        assert self._comm is not None
-        segments = [
-            Segment(f"{index}/{kind}", shape, start, values) for (index, kind), shape, start, values in self.state()
-        ]
+        """Show the complete state of all ranks in the optimizer, in host memory. All ranks."""
+        if isinstance(self._optimizer.state, WholeOptimizerState):
+            return
+        assert self._group is not None
+        with plain():
+            slices = [*self.state()]
+        segments = [Segment(f"{index}/{kind}", shape, start, values) for (index, kind), shape, start, values in slices]
         self._hide_state()
-        for name, array in full_state(self._comm, segments):
+        for name, array in WholeState(self._group, segments).values.items():
             number, kind = name.split("/", 1)
             place, value = self._places[int(number)], torch.from_numpy(array)
             if kind not in NUMBERS:
@@ -356,9 +379,16 @@ class PieceStep:
             self._optimizer.state[place.parameter][kind] = value
 
     def _after_state_dict(self, *_: Any) -> None:
+        if isinstance(self._optimizer.state, WholeOptimizerState):
+            return
         self._hide_state()
-        self._optimizer.state.update(self._empty)
+        self._optimizer.state.update(self._hidden)
 
     def _hide_state(self) -> None:
         for place in self._places:
             self._optimizer.state.pop(place.parameter, None)
+
+
+def _without_hidden(_: torch.optim.Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    """For a state dict of a rank that has no state."""
+    return {**saved, "state": {key: visible(values) for key, values in saved["state"].items()}}

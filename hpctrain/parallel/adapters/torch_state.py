@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
 
+from hpctrain.arrays.library import on_host
 from hpctrain.errors import CheckpointError
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     dtypes_of,
     from_host,
+    in_own_storage,
+    persistent_tensors,
+    take_over_changes,
 )
-from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, find_state
-from hpctrain.parallel.state import Segment, StateSource, check_model, read_elements
+from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state
+from hpctrain.parallel.state import GivenState, Segment, StateSource, check_model, read_elements
 from hpctrain.parallel.trainable import Bucket
+
+Named = tuple[str, torch.Tensor, ParameterPlace | None]
+"""A tensor of the model with its name and its position; None: not in a bucket."""
 
 
 class TorchState:
@@ -40,7 +47,7 @@ class TorchState:
         `has_all_weights`: all weights of the buckets exist between steps, not only that part. `own` returns the stored
         value of a tensor that is not trained. `loaded` is called after each `load`.
         """
-        self._model = model
+        self.model = model
         self._names = names
         self._places = places
         self._place_of: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in places}
@@ -50,10 +57,17 @@ class TorchState:
         self._has_all_weights = has_all_weights
         self._own = own
         self._loaded = loaded
+        self.keeps_objects = False  # whether extra state that is no tensor stays in the module, and is not saved
+        self._masters: dict[torch.Tensor, torch.Tensor] = {}
 
     def segments(self) -> Iterator[Segment]:
         """For the module the entries of state_dict(), for the optimizers "<parameter>/<state>"."""
-        for name, tensor, place in self._named():
+        yield from self._segments_of(self._named())
+        for step in self._steps:
+            yield from self._of_step(step)
+
+    def _segments_of(self, named: Iterable[Named]) -> Iterator[Segment]:
+        for name, tensor, place in named:
             if place is None:
                 yield Segment(f"model/{name}", tuple(tensor.shape), 0, self._own(tensor))
                 continue
@@ -62,13 +76,75 @@ class TorchState:
             elements = held.within(place)
             if elements.start < elements.stop or not tensor.numel():
                 yield Segment(f"model/{name}", tuple(tensor.shape), elements.start - place.start, held.of(elements))
-        for step in self._steps:
-            for (index, kind), shape, start, state in step.state():
-                yield Segment(f"optimizer/{self._names[index]}/{kind}", shape, start, state)
+
+    def _of_step(self, step: OptimizerStep) -> Iterator[Segment]:
+        for (index, kind), shape, start, state in step.state():
+            yield Segment(f"optimizer/{self._names[index]}/{kind}", shape, start, state)
+
+    def named_tensors(self) -> list[tuple[str, torch.Tensor]]:
+        """Parameters and persistent buffers, each with its first name."""
+        first = {tensor: name for name, tensor in reversed([*persistent_tensors(self.model)])}
+        return [(name, tensor) for tensor, name in reversed(first.items())]
+
+    def tensors(self, *, with_untrained: bool) -> Iterator[Segment]:
+        """The "model/..." of `segments`, for `named_tensors`."""
+        named = ((name, tensor, self._place_of.get(tensor)) for name, tensor in self.named_tensors())
+        return self._segments_of(entry for entry in named if with_untrained or entry[2])
+
+    @torch.no_grad()
+    def assign(self, values: Mapping[str, torch.Tensor]) -> None:
+        """Set some of `named_tensors`. All ranks."""
+        for name, tensor in self.named_tensors():
+            if name in values and (place := self._place_of.get(tensor)):
+                self._load_weights(GivenState({name: on_host(values[name])}), name, place)
+            elif name in values:
+                tensor.copy_(self._own(tensor).copy_(values[name]))
+        self._loaded()
+
+    def master(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        """The float32 values of a 16-bit tensor, with the changes of the loop; None unless this rank has all."""
+        place = self._place_of.get(tensor)
+        if place is None:
+            return own if (own := self._own(tensor)) is not tensor else None
+        part, elements = self._parts[place.bucket], slice(place.start, place.stop)
+        if part.within(place) != elements or not self._has_all_weights or not self._parts_are_whole:
+            return None
+        if tensor not in self._masters:
+            self._masters[tensor] = in_own_storage(part.of(elements).view(tensor.shape))
+        take_over_changes(self._masters[tensor], tensor.detach())
+        return self._masters[tensor]
+
+    @property
+    def _parts_are_whole(self) -> bool:
+        return not any(isinstance(step, PieceStep) and step.is_sharded for step in self._steps)
+
+    @torch.no_grad()
+    def set_master(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
+        """Set this rank's float32 values of a 16-bit tensor, which is about to get the same, rounded."""
+        if place := self._place_of.get(tensor):
+            part = self._parts[place.bucket]
+            own = part.within(place)
+            part.of(own).copy_(values.reshape(-1)[own.start - place.start : own.stop - place.start])
+        elif (master := self._own(tensor)) is not tensor:
+            master.copy_(values)
+
+    def has_own_memory(self, number: int) -> bool:
+        """Whether the state of this optimizer is moved to flat arrays."""
+        return isinstance(self._steps[number], PieceStep)
+
+    def divided(self, number: int) -> Iterable[Segment]:
+        """This rank's part of the state of an optimizer that does not show it. All ranks."""
+        step = self._steps[number]
+        return self._of_step(step) if isinstance(step, PieceStep) and step.is_sharded else ()
+
+    def take_over(self, number: int) -> None:
+        """Continue with the state that was put into an optimizer. All ranks."""
+        if isinstance(step := self._steps[number], PieceStep):
+            step.take_over()
 
     def weights(self) -> Iterator[Segment]:
         """Numbers of bfloat16, which NumPy lacks, are returned as their bits."""
-        for name, parameter in self._model.named_parameters():
+        for name, parameter in self.model.named_parameters():
             place, shape = self._place_of.get(parameter), tuple(parameter.shape)
             if place is None:
                 yield Segment(name, shape, 0, _bits(parameter))
@@ -123,12 +199,15 @@ class TorchState:
         if part.is_apart:
             part.of(own).copy_(values)
 
-    def _named(self) -> Iterator[tuple[str, torch.Tensor, ParameterPlace | None]]:
-        """The entries of state_dict() with their positions, tied weights with each of their names; None: not in a
-        bucket.
-        """
-        for name, tensor in self._model.state_dict(keep_vars=True).items():
-            yield name, tensor, self._place_of.get(tensor)
+    def _named(self) -> Iterator[Named]:
+        """The tensors of state_dict(), tied weights with each of their names."""
+        for name, tensor in self.model.state_dict(keep_vars=True).items():
+            if torch.is_tensor(tensor):
+                yield name, tensor, self._place_of.get(tensor)
+            elif not self.keeps_objects:
+                raise CheckpointError(
+                    f"{name} is a {type(tensor).__name__}, but checkpoints hold only tensors: use a buffer"
+                )
 
 
 def _bits(tensor: torch.Tensor) -> np.ndarray:

@@ -22,6 +22,7 @@ from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
 from hpctrain.parallel.adapters.torch_gradient_graph import attach_graphs
 from hpctrain.parallel.adapters.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.torch_gradients import MissingGradients, gradients_of
+from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
@@ -166,9 +167,12 @@ class TorchTrainable:
             return WholeStep(optimizer, self._places, self._parts, [bucket.weights for bucket in self.buckets])
         weights = [None if self._on_demand else bucket.weights for bucket in self.buckets]
         memory = plan.state_memory([len(bucket.weights) for bucket in self.buckets], self.owned)
-        comm = self._group.comm if plan.partition.is_sharded else None
+        group = self._group if plan.partition.is_sharded else None
+        hides = not (memory.is_whole or plan.weight_sync.has_optimizer_state)
         pieces = [self._parts[place.bucket].pieces(place) for place in self._places]
-        return PieceStep(optimizer, self._places, pieces, self._parts, weights, self._gradients.has, memory, comm)
+        return PieceStep(
+            optimizer, self._places, pieces, self._parts, weights, self._gradients.has, memory, group, hides=hides
+        )
 
     def optimizer_state(self) -> Mapping[str, Mapping[str, torch.Tensor]]:
         """The tensors of the optimizers."""
@@ -176,7 +180,7 @@ class TorchTrainable:
             name: {
                 kind: its
                 for optimizer in self._optimizers
-                for kind, its in optimizer.state.get(parameter, {}).items()
+                for kind, its in visible(optimizer.state.get(parameter, {})).items()
                 if torch.is_tensor(its)
             }
             for name, parameter in zip(self._names, self._parameters, strict=True)

@@ -13,6 +13,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_parameters import (
     NUMBERS,
     Name,
@@ -105,7 +106,11 @@ def load_in_full(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
         numbers = chain.from_iterable(group["params"] for group in state_dict["param_groups"])
         parameters = chain.from_iterable(group["params"] for group in optimizer.param_groups)
         for number, parameter in zip(numbers, parameters, strict=True):
-            kept = state_dict["state"].get(number, {}) if parameter.dtype in (torch.float16, torch.bfloat16) else {}
+            kept = (
+                visible(state_dict["state"].get(number, {}))
+                if parameter.dtype in (torch.float16, torch.bfloat16)
+                else {}
+            )
             for kind, value in kept.items():
                 if isinstance(value, torch.Tensor) and value.is_floating_point() and kind not in NUMBERS:
                     optimizer.state[parameter][kind] = value.to(parameter.device, torch.float32)
@@ -120,9 +125,12 @@ def refuse_state(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
     """Make state_dict() and load_state_dict() raise ModelError, because other optimizers have the state."""
 
     def refuse(*_: object) -> None:
+        if isinstance(optimizer.state, WholeOptimizerState):
+            return
         raise ModelError(
             "the servers have the state of this optimizer: state_dict() would be empty, and load_state_dict() would "
-            "change nothing. Call them after hpctrain.close(model), on all ranks, and then distribute() again"
+            "change nothing. Call hpctrain.state_dict(model, optimizer) and hpctrain.load_state_dict(model, optimizer, "
+            "state) on all ranks"
         )
 
     return [optimizer.register_state_dict_pre_hook(refuse), optimizer.register_load_state_dict_pre_hook(refuse)]

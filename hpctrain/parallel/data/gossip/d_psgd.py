@@ -51,6 +51,10 @@ class GossipWeights(Replicas):
         """Run the round for the weights of one bucket, 1-D and in host memory."""
         add_differences(weights, weights, self._neighbourhood.exchange(weights))
 
+    def start_again(self) -> None:
+        """With the first round, in which subclasses copy the weights."""
+        self._neighbourhood.round[0] = 0
+
     def state(self) -> StateArrays:
         """The number of the round."""
         return {"round": self._neighbourhood.round}
@@ -101,6 +105,12 @@ class OverlappedGossipWeights(GossipWeights):
                 weights += difference
                 sent[...] = weights
         self._round_under_way = self._group.run_in_background("gossip", self._exchange())
+
+    def start_again(self) -> None:
+        """Also drops the differences of the old weights."""
+        super().start_again()
+        for difference in self._differences:
+            difference[...] = 0
 
     def _exchange(self) -> Steps[None]:
         """Run a round."""

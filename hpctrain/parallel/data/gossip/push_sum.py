@@ -45,6 +45,7 @@ class PushSumWeights(GossipWeights):
     def before_step(self) -> None:
         """The initial weights are the first numerators."""
         if self._neighbourhood.round[0] == 0:
+            self._weight[0] = 1
             for bucket, numerator in zip(self._buckets, self._numerators, strict=True):
                 numerator[...] = library_of(bucket.weights).to_host(bucket.weights)
 

@@ -170,6 +170,7 @@ class TorchShardOptimizer:
 
     def state(self) -> Iterator[Segment]:
         """For each parameter the elements on this server."""
+        self.begin()
         for (index, kind), shape, start, values in self._step.state():
             yield Segment(f"optimizer/{self._names[index]}/{kind}", shape, start, values)
 

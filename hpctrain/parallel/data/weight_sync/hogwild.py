@@ -127,6 +127,10 @@ class HogwildWeights(StaleWeights):
         self._group.comm.idle_barrier()
         self._sampled.note()
 
+    def start_again(self) -> None:
+        """The next step shares the loaded weights."""
+        self._has_begun = False
+
     def before_step(self) -> None:
         """Raises ModelError if anything except the optimizer has changed the copy."""
         self._sampled.check()

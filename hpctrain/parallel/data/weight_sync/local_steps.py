@@ -74,6 +74,11 @@ class NesterovAnchor(Anchor):
         self._momentum = momentum
         self._velocity = private(weights, len(weights))
 
+    def hold(self, weights: Any) -> None:
+        """Without velocity."""
+        super().hold(weights)
+        self._velocity[...] = 0
+
     def descend(self, gradient: Any) -> None:
         """velocity = momentum velocity + gradient; the step is rate (gradient + momentum velocity)."""
         self._velocity *= self._momentum
@@ -140,6 +145,10 @@ class LocalSteps(Replicas):
             self._is_anchored = True
             for piece in self._pieces:
                 piece.anchor.hold(piece.weights)
+
+    def start_again(self) -> None:
+        """The loaded weights are the next anchor."""
+        self._is_anchored = False
 
     def after_step(self) -> None:
         """Average the fragments that are due."""
@@ -262,6 +271,11 @@ class OverlappedSteps(LocalSteps):
         super().after_step()
         if self._pending:
             self._request = self._group.run_in_background("average of weights", self._exchange())
+
+    def start_again(self) -> None:
+        """Also drops the average of the old weights."""
+        super().start_again()
+        self._pending = []
 
     def _average(self, piece: AveragedPiece) -> None:
         own = piece.anchor.gradient(piece.weights)

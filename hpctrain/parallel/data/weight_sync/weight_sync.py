@@ -105,6 +105,9 @@ class WeightSync(Protocol):
         Afterwards a rank with its own weights has these again.
         """
 
+    def start_again(self) -> None:
+        """All ranks have loaded the same weights, after a `consensus`: forget what belongs to the old ones."""
+
     def common(self) -> Sequence[slice]:
         """For each bucket, the slice that can be compared between ranks after a step.
 
@@ -162,6 +165,9 @@ class StatelessWeightSync:
 
     def skip_step(self) -> None:
         """Does nothing."""
+
+    def start_again(self) -> None:
+        """Does nothing: only the weights matter."""
 
     def optimizer_state(self) -> Iterable[Segment]:
         """Empty: the optimizer has its own state."""
