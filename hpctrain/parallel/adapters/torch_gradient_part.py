@@ -18,6 +18,7 @@ from math import inf, prod
 from typing import Any, Protocol
 
 import torch
+from torch._guards import CompileContext
 from torch.utils._foreach_utils import _foreach_supported_types
 
 from hpctrain.arrays.parts import among_zeros, take_part
@@ -189,7 +190,8 @@ class GradientPart(TensorPart):
             return id(self)
         if name == "dtype":
             return self._dtype
-        if name in ("data_ptr", "untyped_storage"):
+        # torch.compile notes the storage of the gradient of each weight that it meets, but does not read it.
+        if name == "data_ptr" or (name == "untyped_storage" and CompileContext.try_get() is None):
             self.refuse(name)
         if name.startswith("is_") and name not in ("is_contiguous", "is_floating_point", "is_complex"):
             return super().describe(func, args, kwargs)

@@ -454,6 +454,7 @@ def _changed(forward: Callable[..., Any], change: Callable[[Any], Any], /, *args
     return change(forward(*args, **kwargs))
 
 
+@eager
 def _as_logits(classes: SplitClasses, output: torch.Tensor) -> torch.Tensor:
     logits = SplitLogits.of(output, classes)
     vars(logits).update(vars(output))  # which rows it has, on the domain axis

@@ -6,6 +6,7 @@ simpler form. Imported only if torch is used.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -80,6 +81,8 @@ class SplitLogits(torch.Tensor):
     @classmethod
     def of(cls, logits: torch.Tensor, classes: SplitClasses) -> SplitLogits:
         """The same numbers as SplitLogits."""
+        if "torch._dynamo" in sys.modules:  # the compiler would call functions that are refused
+            torch._dynamo.config.nontraceable_tensor_subclasses.add(cls)
         with torch._C.DisableTorchFunctionSubclass():
             made = logits.as_subclass(cls)
         made.classes = classes
@@ -95,6 +98,7 @@ class SplitLogits(torch.Tensor):
         return f"SplitLogits({tuple(self.shape)}, classes {own.start} to {own.stop - 1} of {self.classes.number})"
 
     @classmethod
+    @eager
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Called by torch instead of `func`."""
         name = getattr(func, "__name__", "")

@@ -17,7 +17,19 @@ from torch.utils.checkpoint import checkpoint
 import hpctrain
 from habits.habit import habit
 from habits.meshes import everywhere, with_calls, without_domain
-from habits.networks import PLACEMENTS, SAMPLES, Block, Net, cnn, images, language_model, sequential, squares, tokens
+from habits.networks import (
+    PLACEMENTS,
+    SAMPLES,
+    TOKENS,
+    Block,
+    Net,
+    cnn,
+    images,
+    language_model,
+    sequential,
+    squares,
+    tokens,
+)
 from hpctrain import classes, column, divided, replicated, row, split
 
 WITH_NORM = {**PLACEMENTS, "*.inner": split()}
@@ -141,7 +153,7 @@ class Normed(Block):
         self.inner, self.slope = norm(width), nn.Parameter(torch.ones(()))
 
     def forward(self, x):
-        return x + self.down(self.inner(self.up(x)).mul_(self.slope).tanh())
+        return x + self.down((self.inner(self.up(x)) * self.slope).tanh_())
 
 
 def normed_language_model(width):
@@ -327,3 +339,36 @@ def with_lora(width):
 def lora(model, optimizer, loop):
     """LoRA and `modules_to_save` as peft builds them, with the model's `tp_plan`."""
     loop.train()
+
+
+class Predicts(Net):
+    def __init__(self, width):
+        super().__init__(width, Normed)
+        self.stem, self.head = nn.Embedding(TOKENS, width), nn.Linear(width, TOKENS)
+        parametrizations.weight_norm(self.blocks[0].down)
+
+    def forward(self, x):
+        return super().forward(x).double()[:, 1:]
+
+
+def compiled(width):
+    torch.compiler.reset()
+    return torch.compile(Predicts(width), backend="aot_eager")
+
+
+@habit(model=compiled, data=tokens, placements=OF_TOKENS, works=everywhere)
+def compile_with_classes(model, optimizer, loop):
+    """`torch.compile` of a language model with every kind of placement."""
+    loop.train(loss_fn=lambda logits, y: hpctrain.cross_entropy(logits, y[:, 1:], reduction="sum"))
+
+
+@habit(works=everywhere)
+def compile_with_gradients(model, optimizer, loop):
+    """Compile when the weights have gradients, as for the first evaluation."""
+    torch.compiler.reset()
+    loop.train(1)
+    for block in model.blocks:
+        block.compile(backend="aot_eager")
+    with torch.no_grad():
+        loop.backward(squares, *loop.batch())
+    loop.train(1)
