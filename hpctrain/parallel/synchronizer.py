@@ -16,6 +16,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.gradient_norm import gradient_norm, norm_of_whole, scale_down, sum_of_norms
+from hpctrain.parallel.in_step import note_failure
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
@@ -119,7 +120,8 @@ class Synchronizer:
         trainable.watch_backward(BackwardHooks(self._begin_pass, self._fill, self._end_pass, self.drop_pass))
         self._handles: list[Any] = []  # hooks
         for number, its in enumerate(self.optimizers):
-            self._handles.append(StepHooks(its, partial(self._before_step, number), partial(self._after_step, number)))
+            before, after = partial(self._before_step, number), partial(self._after_step, number)
+            self._handles.append(StepHooks(its, before, after, self._stepping))
 
     @property
     def trainable(self) -> Trainable:
@@ -239,6 +241,8 @@ class Synchronizer:
         It must not wait for other ranks now, so that the exception reaches the loop.
         """
         self._has_raised = True
+        if self.layers:
+            note_failure(self.plan.world, "backward()")
         if self._loop_gradients and not self._is_in_batch:
             self._loop_gradients.forget()
 
@@ -352,6 +356,11 @@ class Synchronizer:
         self.plan.weight_sync.skip_step()
         self._to_step.clear()
         self._started, self._passes, self._notes = False, 0, None
+
+    def _stepping(self) -> AbstractContextManager[object]:
+        """A rank that has missed a backward pass would not update its part of the layers."""
+        action = f"optimizer.step() after {0 if self._has_raised else self._passes} backward passes"
+        return self.layers.stepping(action) if self.layers else nullcontext()
 
     @record_phase("optimizer.step()")
     def _before_step(self, number: int) -> None:
@@ -567,6 +576,10 @@ class Synchronizer:
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
+        with self.layers.stepping("hpctrain.close()") if self.layers else nullcontext():
+            self._close()
+
+    def _close(self) -> None:
         if self._loop_gradients:
             self._loop_gradients.close()
         self._clear_up()

@@ -46,6 +46,9 @@ class SplitLayers(Protocol):
     def agree(self, *samples: Any) -> None:
         """Raise ModelError, on all of them, if ranks have different samples."""
 
+    def stepping(self, action: str) -> AbstractContextManager[None]:
+        """Context in which parameters are the plain parts of this rank. Raises ModelError if `action` differs."""
+
     def whole(self) -> AbstractContextManager[None]:
         """Context in which the model is whole on each rank."""
 
