@@ -54,7 +54,7 @@ for epoch in range(options.epochs):
         if world.rank == 0:
             print(f"epoch {epoch + 1}, step {step + 1}: loss {loss:.5f}", flush=True)
 
-with hpctrain.consensus(model):
-    if world.rank == 0:
-        pretrained.save_pretrained(options.save, state_dict=model.state_dict())
-        AutoTokenizer.from_pretrained(options.model).save_pretrained(options.save)
+weights = hpctrain.state_dict(model)["model"]
+if world.rank == 0:
+    pretrained.save_pretrained(options.save, state_dict=weights)
+    AutoTokenizer.from_pretrained(options.model).save_pretrained(options.save)
