@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.torch_forward_backward import forward_backward as forward_backward
     from hpctrain.parallel.torch_forward_backward import replica as replica
+    from hpctrain.parallel.torch_predict import predict as predict
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.trained_model import load_model as load_model
@@ -91,6 +92,7 @@ _HOMES = {
     "check_placements": "hpctrain.parallel.tensor.check_placements",
     "forward_backward": "hpctrain.parallel.torch_forward_backward",
     "replica": "hpctrain.parallel.torch_forward_backward",
+    "predict": "hpctrain.parallel.torch_predict",
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "load_model": "hpctrain.train.trained_model",

@@ -9,7 +9,7 @@ from math import isfinite
 
 import torch
 
-from hpctrain.errors import is_out_of_memory
+from hpctrain.errors import CommunicationError, is_out_of_memory
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.torch_part import plain
 
@@ -134,7 +134,7 @@ class _Groups:
             )
             return float(loss.sum()), on_the_way
         except Exception as error:
-            if is_out_of_memory(error):
+            if is_out_of_memory(error) or isinstance(error, CommunicationError):
                 raise
             return None
 

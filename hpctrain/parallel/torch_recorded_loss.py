@@ -17,6 +17,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
+from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
 from hpctrain.parallel.torch_part import name_of
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
@@ -30,8 +31,8 @@ _FACTORS = {
 }
 _TERMS = {"add", "radd", "iadd", "sub", "rsub", "isub", "subtract"}
 _WITH_SIZES = {
-    *("view", "reshape", "expand", "arange", "eye", "empty", "zeros", "ones", "full"),
-    *("new_empty", "new_zeros", "new_ones", "new_full"),
+    *("view", "reshape", "expand", "arange", "eye", "zeros", "ones", "full"),
+    *("new_zeros", "new_ones", "new_full"),
 }
 _IN_PLACE = {"setitem", *(f"i{name}" for name in ("add", "sub", "mul", "div", "truediv", "pow", "and", "or", "xor"))}
 # Their results are taken like outputs of the model: a replay has no graph, and would draw other numbers.
@@ -112,7 +113,8 @@ class LossRecorder(TorchFunctionMode):
                 self._add_given(tensor)
             return
         # What depends only on weights is not computed again: that might need other ranks.
-        if not of_samples and not earlier and next(tensors_in(given), None) is not None:
+        # And an empty tensor may be filled by compiled code.
+        if "empty" in name or (not earlier and next(tensors_in(given), None) is not None):
             for tensor in results:
                 self._results[id(tensor)] = ref(tensor), _CONSTANT
             return
@@ -200,14 +202,14 @@ class RecordedLoss:
         """
         results: dict[int, list[torch.Tensor]] = {}
 
-        def value_of(found: _Result) -> torch.Tensor:
-            return results[found.call][found.position]
+        def value_of(found: _Result | torch.Tensor) -> torch.Tensor:
+            return results[found.call][found.position] if isinstance(found, _Result) else _without_gathering(found)
 
         for number, call in self._calls.items():
             if call.func is None:
                 results[number] = [given[call.args[0]]]
                 continue
-            args, kwargs = map_arrays((call.args, call.kwargs), value_of, _is_result)
+            args, kwargs = map_arrays((call.args, call.kwargs), value_of, _is_operand)
             args, name = self._resized(call, args, num_samples), call.name.strip("_")
             changes_first = call.name.endswith("_") > call.name.endswith("__") or name in _IN_PLACE
             if changes_first or kwargs.get("inplace"):  # it may be a tensor of the user
@@ -215,7 +217,7 @@ class RecordedLoss:
             result = call.func(*args, **{key: value for key, value in kwargs.items() if key != "out"})
             results[number] = [*tensors_in(args[0] if name == "setitem" else result)]
         of_samples = [tensor for number, made in results.items() if self._calls[number].of_samples for tensor in made]
-        return map_arrays(self._result, value_of, _is_result), of_samples
+        return value_of(self._result), of_samples
 
     def _resized(self, call: _Call, args: Sequence[Any], num_samples: int) -> list[Any]:
         own = self._num_samples
@@ -230,6 +232,13 @@ class RecordedLoss:
             return [*args[:at], first, *args[at + 1 :]]
         is_factor = own in call.derived
         return [num_samples if is_factor and isinstance(x, (int, float)) and x == own else x for x in args]
+
+
+def _without_gathering(constant: torch.Tensor) -> torch.Tensor:
+    """Other values for sharded weights, which only all replicas together can read. A sum is one for any weights."""
+    if not isinstance(constant, ShardedTensor):
+        return constant
+    return torch.linspace(0.1, 1, constant.numel(), dtype=constant.dtype, device=constant.device).view(constant.shape)
 
 
 def _is_result(value: Any) -> bool:

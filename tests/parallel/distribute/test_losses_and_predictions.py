@@ -10,8 +10,7 @@ from support.several_nodes import NodesOfOne
 from torch import nn
 
 import hpctrain
-from hpctrain import Group
-from hpctrain.parallel.torch_predict import predict
+from hpctrain import Group, predict
 
 POSITIONS, CLASSES = 6, 9
 SEVERAL = pytest.mark.mpi(min_size=2)
@@ -92,6 +91,24 @@ def test_a_mean_over_tokens_times_the_samples_is_refused_by_all_ranks(group: Gro
     model, _ = on(group, mesh)
     with pytest.raises(hpctrain.ModelError, match="for a mean over real tokens, return their sum and pass weights"):
         hpctrain.forward_backward(model, lambda x, t: hpctrain.cross_entropy(x, t) * len(t), *own(model, *texts(3)))
+
+
+def test_sharded_weights_in_the_loss_are_gathered_by_all_ranks_alike(group: Group) -> None:
+    """Although ranks without samples have no loss to check."""
+
+    def losses_on(group: Group, mesh: str) -> list[float]:
+        (model, optimizer), losses = on(group, mesh), []
+
+        def loss_fn(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+            return (logits @ model[0].weight).square().sum() / 100
+
+        for size in (1, 5, 1):
+            optimizer.zero_grad()
+            losses.append(hpctrain.forward_backward(model, loss_fn, *own(model, *texts(size))))
+            optimizer.step()
+        return losses
+
+    assert losses_on(group, "shards") == pytest.approx(losses_on(group.alone(), "replicas"), rel=1e-11)
 
 
 def test_weights_are_checked_for_all_ranks(group: Group) -> None:
