@@ -38,6 +38,8 @@ def map_arrays(nest: Any, change: Callable[[Any], Any], is_array: IsArray = has_
     if not isinstance(nest, Mapping):
         return nest
     named = {name: map_arrays(item, change, is_array) for name, item in nest.items()}
+    if type(nest) is dict:  # torch.compile cannot trace copy()
+        return named
     if isinstance(nest, MutableMapping):
         made = copy(nest)
         for name, item in named.items():  # not update(), which the outputs of transformers refuse

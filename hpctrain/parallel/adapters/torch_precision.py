@@ -8,10 +8,13 @@ from typing import Any
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
+from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
 from hpctrain.tracing.torch_pytree import each_tensor
+
+_SIXTEEN_BITS = torch.bfloat16, torch.float16
 
 
 def kept_dtypes(model: torch.nn.Module, precision: Precision) -> dict[torch.Tensor, torch.dtype]:
@@ -26,6 +29,57 @@ def kept_dtypes(model: torch.nn.Module, precision: Precision) -> dict[torch.Tens
         for module in _computing_in_sixteen_bits(model):
             kept |= {p: narrow for p in module.parameters(recurse=False) if p.dtype == torch.float32}
     return kept
+
+
+def convert_inputs(model: torch.nn.Module) -> list[Any]:
+    """Let a loop pass float32 inputs to a model in 16 bits, and get float32 outputs for them. Returns the hooks.
+
+    Inputs are converted where they reach 16-bit weights: so layers may be called on their own, and the model may
+    compute with float32 before them.
+    """
+    layers = (module for module in _computing_in_sixteen_bits(model) if _own_weights(module))
+    return [
+        *(layer.register_forward_pre_hook(_to_weights, with_kwargs=True) for layer in layers),
+        model.register_forward_pre_hook(_note_inputs, with_kwargs=True, prepend=True),
+        model.register_forward_hook(_like_inputs, prepend=True),
+    ]
+
+
+def _is_float32(value: Any) -> bool:
+    """Unlike `is_tensor`, it can be traced by `torch.compile`."""
+    return isinstance(value, torch.Tensor) and value.dtype == torch.float32
+
+
+def _has_sixteen_bits(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.dtype in _SIXTEEN_BITS
+
+
+def _has_float32(inputs: Any) -> bool:
+    return bool([*arrays_in(inputs, _is_float32)])
+
+
+def _note_inputs(model: torch.nn.Module, *given: Any) -> None:
+    """Before `_to_weights`, if the model has weights of its own."""
+    model.__dict__["_has_float32_inputs"] = _has_float32(given)
+
+
+def _like_inputs(model: torch.nn.Module, _: Any, outputs: Any) -> Any:
+    is_wanted = model.__dict__["_has_float32_inputs"]
+    return map_arrays(outputs, lambda x: x.float(), _has_sixteen_bits) if is_wanted else None
+
+
+def _own_weights(layer: torch.nn.Module) -> list[torch.Tensor]:
+    parametrizations = layer._modules.get("parametrizations")
+    own = [weight for weight in layer._parameters.values() if weight is not None]
+    return [*own, *parametrizations.parameters()] if parametrizations else own
+
+
+def _to_weights(layer: torch.nn.Module, *given: Any) -> Any:
+    if not _has_float32(given):
+        return None
+    # Read in each call, because a copy of the model may have got another dtype.
+    narrow = [weight.dtype for weight in _own_weights(layer) if weight.dtype in _SIXTEEN_BITS]
+    return map_arrays(given, lambda x: x.to(narrow[0]), _is_float32) if narrow else None
 
 
 class Untrained:

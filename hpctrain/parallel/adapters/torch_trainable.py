@@ -32,8 +32,9 @@ from hpctrain.parallel.adapters.torch_parameters import (
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
-from hpctrain.parallel.adapters.torch_precision import Untrained, kept_dtypes
+from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_state import TorchState
+from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import why_not_sharded
@@ -133,7 +134,7 @@ class TorchTrainable:
         self._left: set[int] = set()  # buckets that are already being summed in this pass
         self._is_partial = False  # whether the last pass was that of a reentrant checkpoint, for some layers only
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
-        self._handles: list[Any] = []  # hooks
+        self._handles: list[Any] = [SyncedLayers(model, plan)]  # and hooks
         for optimizer in optimizers if plan.precision.sixteen_bits else ():
             self._handles += load_in_full(optimizer)
         for optimizer in optimizers if plan.weight_sync.has_optimizer_state else ():
@@ -291,6 +292,8 @@ class TorchTrainable:
         self._user_hooks = GradientHooks(self._names, self._parameters, terms)
         self._user_hooks.wrap()
         self._handles.append(self._user_hooks)
+        if plan.precision.sixteen_bits:
+            self._handles += convert_inputs(model)
         if are_whole:
             if not plan.precision.sixteen_bits:
                 self._replicas = self._group if are_averaged else self._group.alone()
