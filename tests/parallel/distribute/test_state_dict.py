@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from support.saved_state import INPUTS, MESHES, ORDER, OWN_WEIGHTS, distribute, make, same, through_file, train
+from support.resumed_loop import INPUTS, MESHES, ORDER, OWN_WEIGHTS, distribute, make, same, through_file, train
 from torch import nn
 
 import hpctrain

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from support.saved_state import distribute, make, same, through_file, train
+from support.resumed_loop import distribute, make, same, through_file, train
 
 import hpctrain
 from hpctrain import Group, ModelError
