@@ -86,7 +86,8 @@ class TorchArrays:
 
     def flat(self, array: torch.Tensor) -> torch.Tensor:
         """A copy if it is strided, a lazy conjugate, or has half precision."""
-        plain = array.detach().resolve_conj().resolve_neg().contiguous().view(-1)
+        source = array.detach() if _has_memory(array) else array.detach().clone()
+        plain = source.resolve_conj().resolve_neg().contiguous().view(-1)
         return plain.to(_COPIED_AS.get(plain.dtype, plain.dtype))
 
     def write_back(self, flat: torch.Tensor, array: torch.Tensor) -> None:
@@ -142,7 +143,12 @@ def is_plain(tensor: torch.Tensor) -> bool:
     Weights that safetensors maps from a file may begin at any byte.
     """
     plain = tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
-    return plain and tensor.is_cpu and not tensor.data_ptr() % tensor.itemsize
+    return plain and tensor.is_cpu and _has_memory(tensor) and not tensor.data_ptr() % tensor.itemsize
+
+
+def _has_memory(tensor: torch.Tensor) -> bool:
+    """False for subclasses that compute their values, such as sharded weights: only torch can write to them."""
+    return type(tensor).__torch_dispatch__ is torch.Tensor.__torch_dispatch__
 
 
 @cache

@@ -6,6 +6,7 @@ import copy
 import io
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import torch
 from support.saved_state import SavedState
 from torch import nn
 from torch.func import functional_call, grad, jacfwd, jacrev, vmap
+from torch.nn.utils import parametrize
 from torch.utils.checkpoint import checkpoint
 
 import hpctrain
@@ -168,6 +170,38 @@ def test_weights_are_changed_between_steps(apart: Group, bucket_bytes: int) -> N
     check(apart, after_step=change, bucket_bytes=bucket_bytes)
 
 
+@pytest.mark.parametrize("in_consensus", [False, True])
+def test_weights_that_are_put_aside_keep_their_values(apart: Group, in_consensus: bool) -> None:
+    """The usual way to evaluate with a moving average."""
+    model, _ = made(apart)
+    before, backup = model(batch()), [parameter.data for parameter in model.parameters()]
+    with hpctrain.consensus(model) if in_consensus else nullcontext():
+        for parameter in model.parameters():
+            parameter.data = torch.zeros_like(parameter)
+    assert not model(batch()).any()
+    for parameter, values in zip(model.parameters(), backup, strict=True):
+        parameter.data = values
+    assert torch.equal(model(batch()), before)
+
+
+def test_a_parametrization_is_added_and_removed_between_steps(apart: Group) -> None:
+    def toggle(model: Any) -> None:
+        if parametrize.is_parametrized(model[0]):
+            parametrize.remove_parametrizations(model[0], "weight")
+        else:
+            parametrize.register_parametrization(model[0], "weight", nn.Tanh())
+
+    check(apart, after_step=toggle)
+
+
+def test_collectives_read_and_write_weights(apart: Group) -> None:
+    model, _ = made(apart)
+    weight = model[0].weight
+    before = weight.clone()
+    apart.broadcast(apart.all_reduce(weight.data))
+    torch.testing.assert_close(weight.clone(), before * apart.size, rtol=1e-14, atol=0)
+
+
 def test_a_module_may_use_its_weights_more_often_on_one_rank(apart: Group) -> None:
     (model, _), (alone, _) = (made(ranks, lambda: nn.LSTM(WIDTH, WIDTH, 2)) for ranks in (apart, None))
     inputs = batch()[: 1 + 2 * apart.rank]
@@ -190,6 +224,7 @@ def test_copies_are_ordinary_and_views_follow_the_steps(apart: Group) -> None:
         torch.testing.assert_close(other.state_dict(), alone.state_dict(), rtol=1e-12, atol=1e-14)
     expected = alone[0].weight.detach()[2]
     assert row.tolist() == row.numpy().tolist() == pytest.approx(expected.tolist(), rel=1e-12)
+    assert torch.tensor([*row], dtype=row.dtype).tolist() == torch.from_dlpack(row).tolist() == row.tolist()
     assert f"{row[0]:.6f}" == f"{expected[0]:.6f}"
     hpctrain.close(model)
     torch.testing.assert_close(row.clone(), expected, rtol=1e-12, atol=1e-14)

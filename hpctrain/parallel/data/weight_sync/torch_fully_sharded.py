@@ -20,7 +20,7 @@ section 5.3.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 from zlib import crc32
 
@@ -40,7 +40,6 @@ from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlac
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
-from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedWeight
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.torch_part import plain
 
@@ -91,8 +90,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._names = [names[place.parameter] for place in places]
         self._needed, self._kept = _buckets_of_modules(model, places)
         self._parameters = [
-            ParameterSwitch(place.parameter, ShardedWeight(self, index, self._names[index]))
-            for index, place in enumerate(places)
+            ParameterSwitch(place.parameter, self, index, self._names[index]) for index, place in enumerate(places)
         ]
         for bucket in weights:
             bucket.untyped_storage().resize_(0)
@@ -100,7 +98,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def read(self, index: int) -> torch.Tensor:
         """Gathers the buckets of its module, unless they are here."""
         place = self._places[index]
-        if self._is_ordinary:  # asked by a view that was made earlier
+        if self._is_ordinary:  # asked by a view that is older than `unwatch`
             with plain():
                 return place.parameter.detach().view(-1)
         for number in self._needed[index]:
@@ -165,7 +163,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 self._coming = number, self._gather(number)
             (_, gathering), self._coming = self._coming, None
             with self._group.calls.piece("gather of weights"):
-                self._whole[number] = gathering.wait().to(self._weights[number].device)
+                self._whole[number] = self._on_device(number, gathering.wait())
         self._next[self._last] = number
         self._last = self._last[1], number
         if (expected := self._next.get(self._last)) is not None:
@@ -226,16 +224,20 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         yield from all_gather_steps(self._channel, [segments(buffer[cut]) for cut in cuts])
         return whole
 
+    def _on_device(self, number: int, whole: torch.Tensor) -> torch.Tensor:
+        with torch.inference_mode(False):
+            return whole.to(self._weights[number].device)
+
     def _gather_all(self) -> dict[int, torch.Tensor]:
         """One bucket goes to the device while the next one is received."""
         self.release()
         whole = {}
         coming = self._gather(0)
-        for number, like in enumerate(self._weights):
+        for number in range(len(self._weights)):
             on_host = coming.wait()
             if number + 1 < len(self._weights):
                 coming = self._gather(number + 1)
-            whole[number] = on_host.to(like.device)
+            whole[number] = self._on_device(number, on_host)
         return whole
 
     @contextmanager
@@ -248,18 +250,19 @@ class TorchWeightsOnDemand(FullyShardedWeights):
             yield
             return
         whole = self._gather_all()
-        for place, parameter in zip(self._places, self._parameters, strict=True):
-            parameter.unshard(in_own_storage(whole[place.bucket][place.start : place.stop].view(parameter.shape)))
-        del whole
-        self._is_ordinary = True
-        try:
-            yield
-        finally:
-            self._is_ordinary = False
-            for place, parameter in zip(self._places, self._parameters, strict=True):
+        with ExitStack() as stack:
+            for place, switch in zip(self._places, self._parameters, strict=True):
+                with torch.inference_mode(False):
+                    values = in_own_storage(whole[place.bucket][place.start : place.stop].view(switch.shape))
+                stack.enter_context(switch.ordinary(values))
+            self._is_ordinary = True
+            try:
+                yield
+            finally:
+                self._is_ordinary = False
                 with plain():
-                    self._take_over(place, place.parameter.detach().reshape(-1))
-                parameter.shard()
+                    for place in self._places:
+                        self._take_over(place, place.parameter.detach().reshape(-1))
 
     def unwatch(self) -> None:
         """Makes the parameters ordinary tensors."""

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
+from typing import Any, cast
 
 import torch
 
 from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import (
     ShardedTensor,
     ShardedWeight,
+    WeightSource,
+    WholeWeight,
+    bind,
     sharded_like,
     unmarked_class,
     unsharded_class,
@@ -19,30 +25,48 @@ from hpctrain.parallel.torch_part import TensorPart, plain
 class ParameterSwitch:
     """Switches a parameter between a `ShardedTensor` and an ordinary tensor. It remains the same Python object."""
 
-    def __init__(self, parameter: torch.Tensor, weight: ShardedWeight) -> None:
-        """Makes it sharded; its memory is not used any more."""
-        self._parameter = parameter
-        self._aside: torch.Tensor | None = sharded_like(parameter, weight)  # set while the parameter is ordinary
-        self.shape = self._aside.shape
-        self._attributes = {**self._aside.__dict__}
-        self.shard()
+    def __init__(self, parameter: torch.Tensor, source: WeightSource, index: int, name: str) -> None:
+        """Makes it sharded, with the values that `source` has for `index`; its memory is not used any more."""
+        self._parameter, self._source = parameter, source
+        sharded = sharded_like(parameter, ShardedWeight(source, index, name))
+        self.shape, self._attributes = sharded.shape, [*vars(sharded)]
+        self._shard(sharded)
 
-    def unshard(self, values: torch.Tensor) -> None:
-        """Make it an ordinary parameter with this memory."""
+    @contextmanager
+    def ordinary(self, values: torch.Tensor) -> Iterator[None]:
+        """Context in which it is an ordinary parameter with this memory, which earlier views show too.
+
+        Afterwards autograd has the same node for it as before, with its hooks.
+        """
+        sharded = self.unshard(values)
+        weight = sharded._sharded_weight
+        assert weight is not None
+        weight.source = WholeWeight(values)
+        try:
+            yield
+        finally:
+            with plain():
+                is_replaced = not self._parameter.is_set_to(values)
+            if is_replaced:  # by `p.data = ...`: earlier views keep the old values
+                bind(sharded, ShardedWeight(self._source, weight.index, weight.name))
+            else:
+                weight.source = self._source
+            self._shard(sharded)
+
+    def unshard(self, values: torch.Tensor) -> ShardedTensor:
+        """Make it an ordinary parameter with this memory. Returns an object for what it was."""
         with torch.inference_mode(False):
-            self._aside = values.new_empty(0).set_(
+            other: Any = values.new_empty(0).set_(
                 values.untyped_storage(), values.storage_offset(), values.shape, values.stride()
             )
-        self._swap(self._aside, unsharded_class(self._parameter))
-        for name in self._attributes:
-            del self._parameter.__dict__[name]
+        self._swap(other, unsharded_class(self._parameter))
+        other.__class__ = ShardedTensor
+        vars(other).update({name: vars(self._parameter).pop(name) for name in self._attributes})
+        return cast(ShardedTensor, other)
 
-    def shard(self) -> None:
-        """Undo `unshard`. Autograd has the same node for it as before, with its hooks."""
-        assert self._aside is not None
-        self._parameter.__dict__.update(self._attributes)
-        self._swap(self._aside, _sharded_class(unmarked_class(self._parameter)))
-        self._aside = None
+    def _shard(self, sharded: ShardedTensor) -> None:
+        vars(self._parameter).update(vars(sharded))
+        self._swap(sharded, _sharded_class(unmarked_class(self._parameter)))
 
     def _swap(self, other: torch.Tensor, own_class: type[torch.Tensor]) -> None:
         """Exchange the tensors behind two Python objects: only a new one can have `__torch_dispatch__`."""

@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from torch._subclasses.fake_tensor import UnsupportedOperatorException
 from torch.fx import traceback as fx_traceback
+from torch.nn.utils import parametrize
 from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.checkpoint import CheckpointPolicy
 
@@ -50,6 +51,20 @@ class WeightSource(Protocol):
         """Keep the changes that were made to these results of `read`. All ranks."""
 
 
+class WholeWeight:
+    """Implements `WeightSource` by ordinary memory."""
+
+    def __init__(self, values: torch.Tensor) -> None:
+        self._values = values
+
+    def read(self, index: int) -> torch.Tensor:
+        """That memory."""
+        return self._values.view(-1)
+
+    def write(self, index: int, values: torch.Tensor) -> None:
+        """Does nothing: the changes are there."""
+
+
 class ShardedWeight:
     """What a parameter and all its views have in common.
 
@@ -64,7 +79,8 @@ class ShardedWeight:
         self.source, self.index, self.name = source, index, name
         number = next(self._numbers)
         self.by_number[number] = self
-        self.key = torch.tensor(number, device="cpu")
+        with torch.inference_mode(False):
+            self.key = torch.tensor(number, device="cpu")
 
 
 class _View(NamedTuple):
@@ -86,13 +102,15 @@ class _View(NamedTuple):
 
 
 class _Unflatten:
-    """`__tensor_unflatten__` for torch.compile, hidden from `model.to()`.
+    """`__tensor_unflatten__` for torch.compile, hidden from `model.to()` and `register_parametrization`.
 
-    That would replace parameters which have it, even if device and dtype stay the same. For others it sets `data`.
+    These would replace parameters which have it, even if nothing changes. Others they keep.
     """
 
+    _HIDDEN_FROM = torch.nn.Module._apply.__code__, parametrize._maybe_set.__code__
+
     def __get__(self, *_: Any) -> Callable[..., ShardedTensor]:
-        if any(frame.f_code is torch.nn.Module._apply.__code__ for frame, _ in islice(walk_stack(sys._getframe()), 4)):
+        if any(frame.f_code in self._HIDDEN_FROM for frame, _ in islice(walk_stack(sys._getframe()), 4)):
             raise AttributeError("__tensor_unflatten__")
         return _unflatten
 
@@ -108,6 +126,7 @@ class ShardedTensor(torch.Tensor):
     _sharded_weight: ShardedWeight | None  # None while torch.compile traces
     _sharded_key: torch.Tensor
     _sharded_view: _View
+    _sharded_is_parameter = False
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
@@ -128,7 +147,7 @@ class ShardedTensor(torch.Tensor):
 
     @property
     def data(self) -> torch.Tensor:
-        """A view that autograd does not know. Setting it copies the values."""
+        """A view that autograd does not know. Setting it copies the values; earlier views keep the old ones."""
         return torch.Tensor.data.__get__(self)  # type: ignore[attr-defined,no-any-return]
 
     @data.setter
@@ -136,39 +155,39 @@ class ShardedTensor(torch.Tensor):
         if torch.overrides.has_torch_function_unary(self):  # a `TensorPart` is asked first
             torch.overrides.handle_torch_function(torch.Tensor.data.__set__, (self,), self, values)  # type: ignore[attr-defined]
             return
-        view = self._sharded_view
-        if (
-            isinstance(values, ShardedTensor)
-            and values._sharded_key is self._sharded_key
-            and values._sharded_view == view
-        ):
-            return
-        if (tuple(values.shape), values.dtype, values.device) != (view.size, view.dtype, view.device):
-            raise ModelError(
-                f'the weights "{_name(self)}" are {view.dtype} {view.size} on {view.device}, and cannot become '
-                f"{values.dtype} {tuple(values.shape)} on {values.device}: change shape, dtype and device before "
-                "distribute(), or after hpctrain.close(model)"
-            )
-        self.data.copy_(values.detach())
+        _assign(self, values)
+
+    def set_(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        """With a tensor, the same as setting `data`: torch's own version would discard the hooks of autograd's node."""
+        if len(args) != 1 or kwargs or not isinstance(args[0], torch.Tensor):
+            return super().set_(*args, **kwargs)
+        self.data = args[0]
+        return self
 
     def numpy(self, *, force: bool = False) -> np.ndarray:
-        """A copy that cannot be written, since the weights would not change with it."""
-        array = self.clone().numpy(force=force)
+        """The current values. They cannot be written, since the weights would not change with them."""
+        array = self._readable().numpy(force=force)
         array.flags.writeable = False
         return array
 
     def tolist(self) -> Any:
         """The values as nested lists."""
-        return self.detach().clone().tolist()
+        return self._readable().tolist()
 
     def __format__(self, spec: str) -> str:
-        return format(self.clone(), spec)
+        return format(self._readable(), spec)
+
+    def __float__(self) -> float:  # for torch.tensor([p, q]), which turns the dispatch off
+        return float(self._readable())
 
     def data_ptr(self) -> int:
         """The address of the gathered values, for a kernel that reads them at once."""
         if torch.overrides.has_torch_function_unary(self):  # a `TensorPart` has another shape than these values
             return super().data_ptr()
         return _values(self).data_ptr()
+
+    def __dlpack__(self, **options: Any) -> Any:
+        return self.clone().__dlpack__(**options)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
         copy = memo[id(self)] = self._ordinary()
@@ -177,6 +196,10 @@ class ShardedTensor(torch.Tensor):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self._ordinary().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def _readable(self) -> torch.Tensor:
+        """Its values without a graph; those of the whole if it is a `TensorPart`."""
+        return self.detach().clone() if torch.overrides.has_torch_function_unary(self) else _values(self)
 
     def _ordinary(self) -> torch.Tensor:
         """A copy with its own memory, and the class and attributes that the user has given this tensor."""
@@ -188,6 +211,35 @@ class ShardedTensor(torch.Tensor):
         """Without values, so that debuggers and tracebacks can show it on one rank."""
         view = self._sharded_view
         return f'ShardedTensor(of "{_name(self)}", shape={view.size}, dtype={view.dtype}; clone() has the values)'
+
+
+def _assign(tensor: ShardedTensor, values: torch.Tensor) -> None:
+    """`tensor.data = values`, as in `backup = p.data; p.data = average; ...; p.data = backup`."""
+    weight, view = tensor._sharded_weight, tensor._sharded_view
+    assert weight is not None
+    if isinstance(values, ShardedTensor) and (values._sharded_weight, values._sharded_view) == (weight, view):
+        return
+    if (tuple(values.shape), values.dtype, values.device) != (view.size, view.dtype, view.device):
+        raise ModelError(
+            f'the weights "{weight.name}" are {view.dtype} {view.size} on {view.device}, and cannot become '
+            f"{values.dtype} {tuple(values.shape)} on {values.device}: change shape, dtype and device before "
+            "distribute(), or after hpctrain.close(model)"
+        )
+    values, source = values.detach().clone(), weight.source
+    with torch.inference_mode(False):
+        old = WholeWeight(source.read(weight.index).clone())
+    if tensor._sharded_is_parameter:
+        tensor.data.copy_(values)
+        weight.source = old
+        bind(tensor, ShardedWeight(source, weight.index, weight.name))
+    else:
+        bind(tensor, ShardedWeight(old, weight.index, weight.name))
+        tensor.data.copy_(values)
+
+
+def bind(tensor: ShardedTensor, weight: ShardedWeight) -> None:
+    """From now on it shows this weight."""
+    tensor._sharded_weight, tensor._sharded_key = weight, weight.key
 
 
 def _name(tensor: ShardedTensor) -> str:
@@ -362,7 +414,9 @@ def sharded_like(parameter: torch.Tensor, weight: ShardedWeight) -> ShardedTenso
     with plain():
         size, dtype = tuple(parameter.shape), parameter.dtype
         view = _View(size, parameter.stride(), 0, dtype, parameter.device, parameter.numel(), dtype)
-    return _make(weight, weight.key, view)
+    tensor = _make(weight, weight.key, view)
+    tensor._sharded_is_parameter = True
+    return tensor
 
 
 def unmarked_class(tensor: torch.Tensor) -> type[torch.Tensor]:
