@@ -40,6 +40,7 @@ from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full,
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
+from hpctrain.parallel.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
 
 if TYPE_CHECKING:
@@ -205,6 +206,7 @@ class TorchTrainable:
         """All trained parameters."""
         return self._names
 
+    @on_plain_tensors
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Fills in gradients that autograd did not compute.
 
@@ -221,6 +223,7 @@ class TorchTrainable:
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
 
     @torch.no_grad()
+    @on_plain_tensors
     def hand_back(self, notes: Notes) -> None:
         """A parameter for which no rank has a gradient gets none.
 
@@ -262,11 +265,13 @@ class TorchTrainable:
         """The parameter."""
         return self._parameters[self._names.index(name)].detach()
 
+    @on_plain_tensors
     def restore_weights(self) -> None:
         """For weights that are not gathered for each use."""
         if not self._on_demand:
             self._views.restore()
 
+    @on_plain_tensors
     def take_in_weights(self) -> None:
         """Also copies changes of 16-bit weights to the master weights that this rank updates."""
         self.restore_weights()
@@ -335,6 +340,7 @@ class TorchTrainable:
         self._has_raised = self._has_raised or raised
         self._steps[number].end(raised)
 
+    @on_plain_tensors
     def forget_gradients(self) -> None:
         """Sets each `p.grad` to None."""
         self._gradients.forget()
@@ -351,12 +357,13 @@ class TorchTrainable:
         here = weakref.ref(self)
 
         def on_gradient(number: int, *_: object) -> None:
-            if (trainable := here()) is None or (trainable._typed and trainable._typed.is_shown):
-                return
-            if trainable._parameters[number].grad is not None:
-                trainable._on_gradient(trainable._parameters[number])
+            with plain():
+                if (trainable := here()) is None or (trainable._typed and trainable._typed.is_shown):
+                    return
+                if trainable._parameters[number].grad is not None:
+                    trainable._on_gradient(trainable._parameters[number])
 
-        with torch._C.DisableTorchFunctionSubclass():  # needed for parameters whose values are not on this rank
+        with plain():  # needed for parameters whose values are not on this rank
             self._nodes = [get_gradient_edge(its).node for its in self._parameters]  # keeps autograd's nodes alive
         self._handles += [its.register_hook(partial(on_gradient, number)) for number, its in enumerate(self._nodes)]
         self._handles += self._gradients.watch(self._nodes)
@@ -443,6 +450,7 @@ class TorchTrainable:
             attach_graphs(self._parameters, graphs, self._replicas)
             self._has_graphs = True
 
+    @on_plain_tensors
     def _close_buckets(self) -> None:
         for number, missing in enumerate(self._missing):
             if missing:
