@@ -51,6 +51,7 @@ _REDUCTIONS: Mapping[str, tuple[float, Function]] = {
     "any": (0.0, torch.amax),
     "all": (1.0, torch.amin),
 }
+_OF_MEMORY = frozenset({"data_ptr", "dtype", "is_contiguous", "stride", "untyped_storage"})
 _BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.int64}
 
 
@@ -188,6 +189,8 @@ class GradientPart(TensorPart):
         name = name_of(func)
         if name == "__hash__":
             return id(self)
+        if name in _OF_MEMORY and CompileContext.try_get():  # torch.compile copies the layout of each `p.grad`
+            return super().describe(func, args, kwargs)
         if name == "dtype":
             return self._dtype
         # torch.compile notes the storage of the gradient of each weight that it meets, but does not read it.
@@ -238,6 +241,10 @@ class GradientPart(TensorPart):
         source = self.source
         if name in ("detach_", "contiguous") or (name in _CONVERTING and self._converted(func, args, kwargs) is None):
             return self
+        if name == "data=":  # as `model.to(device)` does
+            return self if getattr(args[1], "source", None) is source else self.copy_(args[1].detach())
+        if name.endswith("_like") or name.startswith("new_"):
+            return func(torch.empty(self._shape, dtype=self._dtype, device=self.device), *args[1:], **kwargs)
         if name in ("data", "detach"):
             return self.of(source, self._shape, self._dtype)
         if name in _RESHAPING and (meta := func(self._meta(), *args[1:], **kwargs)).dtype == self._dtype:
@@ -414,11 +421,8 @@ def _call_with_wholes(
         assert tensor.source.whole is not None
         return tensor.source.whole.view(tensor._shape)
 
-    if name == "__deepcopy__":
-        result = whole_of(args[0]).clone()
-    elif name == "data=" and isinstance(args[0], GradientPart):
-        whole_of(args[0]).copy_(whole_of(args[1]))
-        result = None
+    if name in ("__deepcopy__", "__reduce_ex__"):
+        result = func(whole_of(args[0]).clone(), *args[1:])
     else:
         given, options = each_tensor((args, kwargs), whole_of)
         result = func(*given, **options)

@@ -161,7 +161,8 @@ class TypedGradients:
         if self._is_closed or not self.is_shown:
             return  # the values that are needed say what is wrong
         if self._synchronizer.has_passes:
-            self._complete()
+            with torch.inference_mode(False):  # the step changes the means in place
+                self._complete()
 
     def meet(self, action: str) -> Group:
         """See `GradientRanks`. In stages it also averages gradients, if only some have made a pass."""

@@ -344,3 +344,15 @@ def test_hooks_of_plain_replicas_may_read_their_own_gradient(group: Group) -> No
         loop.backward(1)
         assert np.linalg.norm(seen[0].numpy()) == pytest.approx(seen[1].item())
         torch.testing.assert_close(group.all_reduce(seen[0].clone(), "mean"), loop.model.first.bias.grad)
+
+
+@pytest.mark.many_cases
+@pytest.mark.filterwarnings("ignore:no gradient of")
+@pytest.mark.parametrize("mesh", ["shard=gradients", "shard=parameters", "tensor"])
+def test_a_model_is_compiled_while_it_has_gradients(group: Group, mesh: str) -> None:
+    """torch.compile looks at each `p.grad`."""
+    with loop_on(group, mesh) as loop:
+        loop.backward(1)
+        torch.compiler.reset()
+        x = torch.ones(2, 6).double()
+        torch.testing.assert_close(torch.compile(loop.model, backend="eager")(x), Loop().model(x))
