@@ -49,7 +49,8 @@ def note_failure(group: Group, where: str, error: BaseException | None = None) -
     """Remember an exception that the user may catch, for the message if other ranks then wait for this one."""
     recorder = group.calls.recorder
     cause = f"{type(error).__name__}: {error}".partition("\n")[0][:200] if error else "an exception"
-    recorder.failure = recorder.failure or f"{cause} in {where}"
+    if error or not recorder.failure:
+        recorder.failure = f"{cause} in {where}"
 
 
 def _after_failure(group: Group, action: str) -> str:

@@ -174,6 +174,16 @@ class Synchronizer:
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Context in which `forward_backward` makes the passes of the schedule, and learns that all ranks have."""
+        try:
+            with self._typed_batch():
+                yield
+        except Exception as error:
+            if self.layers:
+                note_failure(self.plan.world, "forward_backward()", error)
+            raise
+
+    @contextmanager
+    def _typed_batch(self) -> Iterator[None]:
         loop_gradients = self._loop_gradients
         if loop_gradients:
             loop_gradients.begin_batch()

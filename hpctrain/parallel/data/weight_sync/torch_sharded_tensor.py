@@ -30,6 +30,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.checkpoint import CheckpointPolicy
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.torch_assignments import watch_assignments
 from hpctrain.parallel.torch_part import TensorPart, plain
 
 _SHAPE_ONLY = frozenset(
@@ -410,7 +411,7 @@ torch.library.register_fake(
 def sharded_like(parameter: torch.Tensor, weight: ShardedWeight) -> ShardedTensor:
     """A sharded tensor for all elements of this contiguous parameter."""
     _keep_compiler_out()
-    _watch_assignments()
+    watch_assignments(ShardedTensor, lambda tensor: f'the weights "{_name(tensor)}"')
     with plain():
         size, dtype = tuple(parameter.shape), parameter.dtype
         view = _View(size, parameter.stride(), 0, dtype, parameter.device, parameter.numel(), dtype)
@@ -434,27 +435,3 @@ def _keep_compiler_out() -> None:
     dispatch = ShardedTensor.__dict__["__torch_dispatch__"].__func__
     if "torch._dynamo" in sys.modules and not hasattr(dispatch, "__wrapped__"):
         ShardedTensor.__torch_dispatch__ = classmethod(torch.compiler.disable(dispatch))  # type: ignore[assignment,method-assign,no-untyped-call]
-
-
-@cache
-def _watch_assignments() -> torch.library.Library:
-    """After `other.data = p.data` an ordinary tensor would have no memory, and reading it would crash the process.
-
-    torch only asks one operator about it, which does not reach `__torch_dispatch__`.
-    """
-    name = "_has_compatible_shallow_copy_type"
-    operator = getattr(torch.ops.aten, name).default
-
-    def check(target: torch.Tensor, values: torch.Tensor) -> Any:
-        if isinstance(values, ShardedTensor) and not isinstance(target, ShardedTensor):
-            raise ModelError(
-                f'another tensor cannot share the memory of the weights "{_name(values)}", of which each rank has a '
-                "part with parallel.shard=parameters: write `other.data = p.data.clone()`, or `other.data.copy_(p)`"
-            )
-        with plain():
-            return operator.decompose(target, values)
-
-    library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    for key in ("AutogradCPU", "AutogradCUDA"):
-        library.impl(name, check, key)  # type: ignore[no-untyped-call]
-    return library
