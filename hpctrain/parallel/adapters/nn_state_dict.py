@@ -22,7 +22,8 @@ class NnStateDict:
     def __init__(self, model: Any, optimizers: Sequence[Any], distributed: Sequence[tuple[Any, Synchronizer]]) -> None:
         """Raises ModelError unless these are the model and the optimizer that `distribute` got, if it got any."""
         self._model, self._optimizers = model, optimizers
-        whole, self._synchronizer = distributed[0] if distributed else (model, None)
+        whole = distributed[0][0] if distributed else model
+        self._synchronizer = distributed[0][1] if distributed else None
         known = self._synchronizer.optimizers if self._synchronizer else optimizers[:1]
         if whole is not model or (optimizers and [*optimizers] != [*known]):
             raise ModelError(

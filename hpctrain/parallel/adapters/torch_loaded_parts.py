@@ -25,7 +25,7 @@ from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
-from hpctrain.parallel.tensor.torch_split_tensor import unmarked
+from hpctrain.parallel.torch_part import unmarked
 
 SAVE_WHOLE = (
     "Let each rank load the file that it has saved, on the same mesh. For one file that fits any mesh, save "

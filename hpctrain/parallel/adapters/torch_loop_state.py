@@ -54,7 +54,7 @@ class TorchLoopState:
             parts = {tensor: self._whole.parts_of(tensor) for tensor in self._whole.names}
             held = {tensor: held_shape(own) for tensor, own in parts.items() if held_shape(own) != whole_shape(own)}
             check = LocalHook(partial(check_model_parts, plan, held))
-            self._hooks.append(model.register_load_state_dict_pre_hook(check))
+            self._hooks.append(model.register_load_state_dict_pre_hook(check))  # type: ignore[no-untyped-call]
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         for number, optimizer in enumerate(optimizers if self._has_parts else ()):
             if is_divided:

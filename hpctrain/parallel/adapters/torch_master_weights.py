@@ -19,8 +19,8 @@ from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_local_hook import LocalHook
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.adapters.torch_whole_model import WholeModel
-from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, unmarked
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain
+from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+from hpctrain.parallel.torch_part import TensorPart, name_of, plain, unmarked
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
@@ -39,7 +39,9 @@ class MasterWeights:
         self._whole, self._state = whole, state
         self._rounded = {tensor for tensor, like in whole.likes.items() if like.dtype == torch.float32}
         self._gathered: dict[torch.Tensor, torch.Tensor] | None = None
-        layers = [layer for layer in model.modules() if not self._rounded.isdisjoint(_tensors_of(layer).values())]
+        layers: list[Any] = [
+            layer for layer in model.modules() if not self._rounded.isdisjoint(_tensors_of(layer).values())
+        ]
         self._hooks = [layer._register_state_dict_hook(LocalHook(self._after_state_dict)) for layer in layers]
         self._hooks += [layer.register_load_state_dict_pre_hook(LocalHook(self._before_load)) for layer in layers]
 
@@ -58,12 +60,12 @@ class MasterWeights:
             shown = state.get(prefix + name, tensor)
             if tensor not in self._rounded or shown is tensor or shown.dtype == torch.float32:  # also: keep_vars
                 continue
-            if (master := self._master(tensor)) is not None:
+            if (master := self._master_of(tensor)) is not None:
                 state[prefix + name] = Master.of(master, partial(_round, master, tensor))
             elif not isinstance(shown, TensorPart) or isinstance(shown, SplitTensor):
                 warnings.warn(_ROUNDED, stacklevel=1)
 
-    def _master(self, tensor: torch.Tensor) -> torch.Tensor | None:
+    def _master_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """With the changes of the loop; None unless this rank has it."""
         if self._gathered and not isinstance(tensor, TensorPart):
             take_over_changes(self._gathered[tensor], tensor.detach().cpu())
@@ -81,7 +83,7 @@ class MasterWeights:
             value = state.get(prefix + name)
             if tensor not in self._rounded or not torch.is_tensor(value) or value.itemsize < 4:
                 continue
-            value = value._values if isinstance(value, Master) else value
+            value = value._master if isinstance(value, Master) else value
             if isinstance(value, TensorPart) and not isinstance(value, SplitTensor):
                 continue
             value = unmarked(value)
@@ -104,35 +106,35 @@ class Master(TensorPart):
     """Master weights in a state dict, or a view of them. As in one process, a change of it changes the model."""
 
     precedence = 50
-    _values: torch.Tensor
+    _master: torch.Tensor
     _changed: Callable[[], None]
 
     @classmethod
     def of(cls, values: torch.Tensor, changed: Callable[[], None]) -> torch.Tensor:
         """A new object for these `values`, which calls `changed` after each change."""
         made = values.detach()
-        cls.mark(made, _values=values, _changed=changed)
+        cls.mark(made, _master=values, _changed=changed)
         return made
 
     def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Any function."""
         if name_of(func) == "__deepcopy__":
-            return deepcopy(self._values, args[1])
+            return deepcopy(self._master, args[1])
         if name_of(func) == "__reduce_ex__":
-            return self._values.__reduce_ex__(args[1])
-        masters = [(x, x._values._version) for x in tensors_in((args, kwargs)) if isinstance(x, Master)]
-        args, kwargs = each_tensor((args, kwargs), lambda x: x._values if isinstance(x, Master) else x)
+            return self._master.__reduce_ex__(args[1])  # type: ignore[no-untyped-call]
+        masters = [(x, x._master._version) for x in tensors_in((args, kwargs)) if isinstance(x, Master)]
+        args, kwargs = each_tensor((args, kwargs), lambda x: x._master if isinstance(x, Master) else x)
         result = func(*args, **kwargs)
         for master, version in masters:
-            if master._values._version != version:
+            if master._master._version != version:
                 master._changed()
         with plain():
-            is_view = torch.is_tensor(result) and torch._C._is_alias_of(result, self._values)
+            is_view = torch.is_tensor(result) and torch._C._is_alias_of(result, self._master)  # type: ignore[attr-defined]
         return self.of(result, self._changed) if is_view and not result.requires_grad else result
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         """That of its values."""
-        return repr(self._values)
+        return repr(self._master)
 
 
 @torch.no_grad()

@@ -77,7 +77,7 @@ class TorchStateDict:
     def gather(self) -> tuple[Any, list[Any]]:
         """Tied weights share their memory, as in torch."""
         weights = {tensor: tensor.detach().to("cpu", copy=True) for tensor in self._local}
-        extra_states = {}
+        extra_states: dict[torch.nn.Module, Any] = {}
         for whole in self._wholes:
             weights |= whole.weights(self._tensors)
             extra_states |= whole.extra_states()

@@ -200,7 +200,8 @@ def test_parameters_without_gradient_and_frozen_ones_stay_as_they_are(
 def test_state_is_kept_by_its_owner_alone(apart: Group) -> None:
     model, optimizer, _ = distributed(apart, "adam", "optimizer", bucket_bytes=1000)
     train(apart, model, optimizer, range(2))
-    assert not any(optimizer.state.values())
+    with pytest.raises(hpctrain.ModelError, match=r"hpctrain\.state_dict"):
+        any(optimizer.state.values())
     num_weights = sum(parameter.numel() for parameter in model.parameters())
     kept = _elements_during_step(model, optimizer)
     assert sum(apart.comm.gather_objects(kept)) == 2 * num_weights
@@ -243,15 +244,12 @@ def _elements_during_step(model: torch.nn.Module, optimizer: torch.optim.Optimiz
 
 @each_shard
 @pytest.mark.parametrize("optimizer_name", list(OPTIMIZERS))
-def test_state_dict_is_whole_on_rank_0_and_goes_on_in_any_other_way(
-    nodes: Group, shard: str, optimizer_name: str
-) -> None:
+def test_state_dict_is_whole_and_goes_on_in_any_other_way(nodes: Group, shard: str, optimizer_name: str) -> None:
     model, optimizer, synchronizer = distributed(nodes, optimizer_name, shard, bucket_bytes=1000)
     train(nodes, model, optimizer, range(3))
     expected, expected_optimizer = serial(optimizer_name, 3)
     state = copy.deepcopy(optimizer.state_dict())
-    if nodes.rank == 0:
-        torch.testing.assert_close(state["state"], expected_optimizer.state_dict()["state"], rtol=1e-10, atol=1e-14)
+    torch.testing.assert_close(state["state"], expected_optimizer.state_dict()["state"], rtol=1e-10, atol=1e-14)
     train(nodes, model, optimizer, range(3, 5))
     check_equal(synchronizer, model, serial(optimizer_name, 5)[0])
 
