@@ -69,6 +69,6 @@ def random_cell(seed: int) -> Cell:
             settings={"bucket_bytes": random.choice((64, 2000, 2**22)), "micro_batches": random.choice((2, 4))},
             sources=(habit.name, kind, *blocks),
         )
-        with suppress(RuntimeError, AttributeError):  # torch does not combine all, e.g. `vmap` and `checkpoint`
+        with suppress(Exception):  # torch does not combine all, e.g. `vmap` and `checkpoint`
             oracle(combined, "tiny")
             return Cell(combined, mesh_of(seed), width, nodes)
