@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import isfinite
+from typing import Any
 
 import torch
 
@@ -153,7 +154,7 @@ class _Groups:
             # An index, because ranks may have the logits of some classes only.
             selected = tensor[(*before, [row for row, _ in rows])]
             if change and type(selected) is torch.Tensor:
-                second = (*before, [place for place, (_, k) in enumerate(rows) if k >= num_kept])
+                second: Any = (*before, [place for place, (_, k) in enumerate(rows) if k >= num_kept])
                 if number in self._targets and not tensor.is_complex():
                     selected[second] = change(selected[second], tensor)
                 elif tensor.is_floating_point():

@@ -19,8 +19,9 @@ from torch.overrides import TorchFunctionMode
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
 from hpctrain.parallel.torch_part import name_of
-from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import is_tensor, tensors_in
 
+_CONSTANTS = {type(None), bool, int, float, str}
 _TO_PYTHON = {
     *("shape", "size", "len", "numel", "nelement"),
     *("item", "tolist", "numpy", "array", "float", "int", "index"),
@@ -39,7 +40,7 @@ _IN_PLACE = {"setitem", *(f"i{name}" for name in ("add", "sub", "mul", "div", "t
 _NOT_REPEATED = {"grad", "rand", "randn", "randint", "rand_like", "randn_like", "randint_like", "bernoulli", "normal"}
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Result:
     """The tensor with this `position` among the results of a call."""
 
@@ -50,12 +51,13 @@ class _Result:
 _CONSTANT = _Result(-1, 0)
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Call:
     """A call of a function of torch, with `_Result`s for tensors of earlier calls. No `func`: one of the given tensors.
 
     Attributes:
         of_samples: whether the result depends on them.
+        inputs: the numbers of the calls whose results it takes.
         after_reading: whether Python had read a size or a value of the samples before.
         derived: numbers among the arguments that may come from these.
     """
@@ -65,6 +67,7 @@ class _Call:
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     of_samples: bool
+    inputs: Sequence[int] = ()
     after_reading: bool = False
     derived: Sequence[float] = ()
 
@@ -101,9 +104,15 @@ class LossRecorder(TorchFunctionMode):
         results = [*tensors_in(args[0] if name == "setitem" else result)]
         if not results and name not in _TO_PYTHON:
             return
-        given = each_tensor((args, kwargs), self._known)
-        earlier = [*arrays_in(given, _is_result)]
-        of_samples = any(self._calls[found.call].of_samples for found in earlier)
+        operands: list[Any] = []
+
+        def known(tensor: torch.Tensor) -> Any:
+            operands.append(self._known(tensor))
+            return operands[-1]
+
+        given = _each_operand(args, kwargs, known)
+        earlier = [found.call for found in operands if type(found) is _Result]
+        of_samples = any(self._calls[call].of_samples for call in earlier)
         if not results:
             if of_samples:
                 self._read = {*(self._read or ()), *arrays_in(result if name != "tolist" else (), _is_count)}
@@ -114,14 +123,16 @@ class LossRecorder(TorchFunctionMode):
             return
         # What depends only on weights is not computed again: that might need other ranks.
         # And an empty tensor may be filled by compiled code.
-        if "empty" in name or (not earlier and next(tensors_in(given), None) is not None):
+        if "empty" in name or (operands and not earlier):
             for tensor in results:
                 self._results[id(tensor)] = ref(tensor), _CONSTANT
             return
         derived = [*self._derived(name, args)] if self._read is not None else ()
         for position, tensor in enumerate(results):
             self._results[id(tensor)] = ref(tensor), _Result(len(self._calls), position)
-        self._calls.append(_Call(func, full_name, *given, of_samples, self._read is not None, derived))
+        self._calls.append(
+            _Call(func, full_name, given[0], given[1], of_samples, earlier, self._read is not None, derived)
+        )
 
     def _add_given(self, tensor: torch.Tensor) -> _Result:
         found = _Result(len(self._calls), 0)
@@ -161,8 +172,7 @@ class LossRecorder(TorchFunctionMode):
         needed = {result.call} if _is_result(result) else set()
         for number in range(max(needed, default=-1), -1, -1):
             if number in needed:
-                call = self._calls[number]
-                needed.update(found.call for found in arrays_in((call.args, call.kwargs), _is_result))
+                needed.update(self._calls[number].inputs)
         return RecordedLoss({number: self._calls[number] for number in sorted(needed)}, result, self._num_samples)
 
 
@@ -185,9 +195,8 @@ class RecordedLoss:
     @property
     def signature(self) -> str:
         """The same for losses that make the same calls, with the same arguments except for tensors."""
-        places = {number: place for place, number in enumerate(self._calls)}
-        arguments = [(call.name, call.args, call.kwargs) for call in self._calls.values()]
-        return repr(map_arrays(arguments, lambda x: _is_result(x) and [places[x.call], x.position], _is_operand))
+        calls = self._calls.values()
+        return repr([(call.name, call.inputs, _each_operand(call.args, call.kwargs, _position)) for call in calls])
 
     @property
     def unexplained(self) -> tuple[float, ...]:
@@ -209,7 +218,7 @@ class RecordedLoss:
             if call.func is None:
                 results[number] = [given[call.args[0]]]
                 continue
-            args, kwargs = map_arrays((call.args, call.kwargs), value_of, _is_operand)
+            args, kwargs = _each_operand(call.args, call.kwargs, value_of)
             args, name = self._resized(call, args, num_samples), call.name.strip("_")
             changes_first = call.name.endswith("_") > call.name.endswith("__") or name in _IN_PLACE
             if changes_first or kwargs.get("inplace"):  # it may be a tensor of the user
@@ -232,6 +241,20 @@ class RecordedLoss:
             return [*args[:at], first, *args[at + 1 :]]
         is_factor = own in call.derived
         return [num_samples if is_factor and isinstance(x, (int, float)) and x == own else x for x in args]
+
+
+def _each_operand(
+    args: Sequence[Any], kwargs: Mapping[str, Any], change: Callable[[Any], Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Arguments with other tensors or `_Result`s. Faster than `map_arrays` for the many that are constants."""
+    return (
+        [x if type(x) in _CONSTANTS else map_arrays(x, change, _is_operand) for x in args],
+        {name: x if type(x) in _CONSTANTS else map_arrays(x, change, _is_operand) for name, x in kwargs.items()},
+    )
+
+
+def _position(operand: Any) -> int:
+    return operand.position if type(operand) is _Result else -1
 
 
 def _without_gathering(constant: torch.Tensor) -> torch.Tensor:

@@ -44,7 +44,7 @@ class UserLoss:
         self.refusal = ""
         self._function: LossFunction | None = None
         self._checks = True
-        self._replayed = BoundedCache[str, bool](_MOST_KNOWN)  # by signature: whether it needs no further test
+        self._replayed = BoundedCache[Hashable, bool](_MOST_KNOWN)  # by signature: whether it needs no further test
         self._called = BoundedCache[Hashable, bool](_MOST_KNOWN)  # tested by calls: whether replays agree with them
 
     @contextmanager
@@ -87,6 +87,9 @@ class UserLoss:
         signature = recording.signature
         if self._replayed.get(signature):
             return
+        with_padding = signature, _padding(arguments[1])
+        if with_padding in self._replayed:
+            return
         # In an evaluation the result itself may be a number that Python has counted.
         kind = recording.functions, recording.unexplained if loss.requires_grad else ()
         if self._called.get(kind) is False:
@@ -103,6 +106,8 @@ class UserLoss:
         if has_passed and (not recording.unexplained or kind in self._called):
             assert found
             self._replayed[signature] = found.is_linear and found.is_conclusive
+            if found.is_conclusive:
+                self._replayed[with_padding] = True
             return
         found = test(partial(self._call_again, arguments), recorder.given[:num_given], group_size=half)
         self._conclude(found, kind, replays_agree=has_passed)
@@ -124,6 +129,17 @@ class UserLoss:
             self.refusal = _NO_SUM.format(found.mismatch)
         elif found.is_conclusive:
             self._called[kind] = replays_agree
+
+
+def _padding(targets: Any) -> Hashable:
+    """Changes when targets begin to have padding, which is their lowest or highest integer, 0 or NaN."""
+    return tuple(
+        (bool(x.eq(0).any()), bool(x.isnan().any()))
+        if x.is_floating_point() or x.is_complex()
+        else (int(x.min()), int(x.max()))
+        for x in tensors_in(targets)
+        if x.numel()
+    )
 
 
 def _used(recorder: LossRecorder, recording: RecordedLoss) -> list[torch.Tensor | None]:

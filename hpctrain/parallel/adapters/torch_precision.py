@@ -70,7 +70,7 @@ def _like_inputs(model: torch.nn.Module, _: Any, outputs: Any) -> Any:
 
 def _own_weights(layer: torch.nn.Module) -> list[torch.Tensor]:
     parametrizations = layer._modules.get("parametrizations")
-    own = [weight for weight in layer._parameters.values() if weight is not None]
+    own: list[torch.Tensor] = [weight for weight in layer._parameters.values() if weight is not None]
     return [*own, *parametrizations.parameters()] if parametrizations else own
 
 

@@ -57,7 +57,8 @@ class SyncedLayers:
             reason = _obstacle(layer, plan)
             refusal = reason and f'the layer "{name}" (SyncBatchNorm) needs the samples of all replicas, but {reason}'
             _REPLICAS[layer] = _Replicas(group, per_sample, refusal)
-            self._classes[layer], layer.__class__ = type(layer), _synced_class(type(layer))
+            own_class: Any = type(layer)
+            self._classes[layer], layer.__class__ = own_class, _synced_class(own_class)
 
     def remove(self) -> None:
         """Give the layers their own classes again."""
@@ -113,7 +114,7 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
             return super().forward(input)
         if replicas.refusal:
             raise ModelError(replicas.refusal)
-        self._check_input_dim(input)  # type: ignore[no-untyped-call]
+        self._check_input_dim(input)
         rows = vars(input).get("_rows")  # see `torch_slabs`: without rows, the ranks of a domain have the same numbers
         with torch._C.DisableTorchFunction():
             result = self._normalise(input, replicas, 1 if rows else replicas.per_sample)
