@@ -47,11 +47,28 @@ def scale_down(
     """
     scale = plan.precision.loss_scale
     norm = gradient_norm(plan, counted) / scale / left_scale
-    factor = (min(1.0, clip_norm / (norm + _TO_NORM)) if clip_norm else 1.0) / scale
+    factor = (_clipping_factor(norm, clip_norm) if clip_norm else 1.0) / scale
     if factor != 1.0:
         for gradient in gradients:
             gradient *= factor
     return norm
+
+
+def clip_the_rest(
+    buffers: Sequence[Any], owned: Sequence[slice], clipped: Sequence[Any], norm: float, clip_norm: float
+) -> None:
+    """After `scale_down`, also clip what a loop can read of the gradient buffers, but this rank does not update.
+
+    `clipped`: their `owned` parts, or copies of these with more bits.
+    """
+    if (factor := _clipping_factor(norm, clip_norm)) != 1.0:
+        for buffer, own, gradient in zip(buffers, owned, clipped, strict=False):
+            for rest in [buffer[: own.start], buffer[own.stop :]] if gradient.dtype == buffer.dtype else [buffer]:
+                rest *= factor
+
+
+def _clipping_factor(norm: float, clip_norm: float) -> float:
+    return min(1.0, clip_norm / (norm + _TO_NORM))
 
 
 def sum_of_norms(plan: Plan, gradients: Sequence[Any]) -> float:

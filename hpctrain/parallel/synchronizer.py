@@ -15,7 +15,7 @@ from hpctrain.errors import CommunicationError, HpctrainError, ModelError, Setti
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
-from hpctrain.parallel.gradient_norm import gradient_norm, norm_of_whole, scale_down, sum_of_norms
+from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
 from hpctrain.parallel.in_step import note_failure
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
@@ -104,6 +104,7 @@ class Synchronizer:
         self._gradients: Sequence[Any] = ()  # this rank's part of the averages, ready for the optimizers
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
         self._loop_gradients: LoopGradients | None = None
+        self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
         self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._notes: Notes | None = None  # notes received with averages that the model does not have yet
         self._tensor = TensorGradients(plan.axes[plan.parts_axis], trainable, plan.parts, plan.parts_axis)
@@ -242,6 +243,8 @@ class Synchronizer:
         self.plan.accumulation.end_pass(self._trainable)
         if self._read_gradients:
             self._average()
+            if self.plan.gradient_sync.state() and not math.isfinite(norm_of_whole(self._buffers)):
+                self.plan.gradient_sync.skip_step()  # the loop may go on: errors of compression must stay finite
         elif self._loop_gradients:
             self._loop_gradients.end_pass()
 
@@ -436,6 +439,10 @@ class Synchronizer:
             self._tensor.complete(reduced)
         return self._gradients
 
+    @property
+    def _buffers(self) -> Sequence[Any]:
+        return [bucket.gradient_buffer for bucket in self._trainable.buckets]
+
     def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
         return self._tied.counted(gradients, self._tensor.counted_elsewhere)
 
@@ -448,11 +455,20 @@ class Synchronizer:
     def _rescale(self, gradients: Sequence[Any], optimizer: Any) -> bool:
         """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks."""
         precision = self.plan.precision
-        if not self._computes_norm:
-            return True
         left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
-        counted, left_scale = self._counted(gradients), 1.0 if left is None else float(left)
-        norm = self.gradient_norm = scale_down(self.plan, gradients, counted, self._clip_norm, left_scale)
+        left_scale = 1.0 if left is None else float(left)
+        if not self._computes_norm:
+            if self._read_gradients and self._has_unused_means:
+                # Later the norm is computed on demand, unless the optimizer is known to overwrite gradients.
+                overwrites = left is not None or getattr(optimizer, "defaults", {}).get("nesterov")
+                self.gradient_norm = norm_of_whole(self._buffers) / left_scale if overwrites else math.nan
+                self._num_changes = None if overwrites else self._trainable.num_gradient_changes()
+            return True
+        norm = scale_down(self.plan, gradients, self._counted(gradients), self._clip_norm, left_scale)
+        if self._has_unused_means:  # a further optimizer gets clipped gradients
+            self.gradient_norm = norm
+        if self._read_gradients and self._clip_norm:
+            clip_the_rest(self._buffers, self._trainable.owned, gradients, norm, self._clip_norm)
         if precision.scales:
             self.plan.gradient_sync.rescale(precision.update(math.isfinite(norm)))
         return math.isfinite(norm) or not precision.scales
@@ -466,8 +482,14 @@ class Synchronizer:
         if self._read_gradients:
             if not is_after_step:
                 self._trainable.take_changes()
-            buffers = [bucket.gradient_buffer for bucket in self._trainable.buckets]
-            return norm_of_whole(buffers) / plan.precision.loss_scale
+            elif self._num_changes is None:
+                return self.gradient_norm if self.num_steps else 0.0
+            elif self._num_changes != self._trainable.num_gradient_changes():
+                raise ModelError(
+                    "gradient_norm() was called after the step, but the optimizer or zero_grad(set_to_none=False) has "
+                    'overwritten its gradients: call it before step(), or use distribute(..., clip_norm=float("inf"))'
+                )
+            return norm_of_whole(self._buffers) / plan.precision.loss_scale
         if plan.weight_sync.has_optimizer_state or is_after_step:
             raise ModelError(
                 "with these settings gradient_norm() is only known after step(), and if gradients are clipped: use "

@@ -218,6 +218,9 @@ class Trainable(Protocol):
         Returns what it sees instead of them, unless they `are_whole` after each pass, or its library has no such type.
         """
 
+    def num_gradient_changes(self) -> int:
+        """A number that changes if gradients are overwritten in place, other than by an average."""
+
     def expect_passes(self, number: int) -> None:
         """From now on, this number of backward passes stands for one of a single process."""
 

@@ -199,6 +199,10 @@ class NnTrainable:
     def serve_loop(self, model: Any, synchronizer: Any, *, are_whole: bool) -> None:
         """Does nothing: gradients are plain arrays, which may be changed until they are collected and sent."""
 
+    def num_gradient_changes(self) -> int:
+        """0: arrays do not count changes."""
+        return 0
+
     def expect_passes(self, number: int) -> None:
         """Does nothing: parameters have no hooks."""
 

@@ -298,7 +298,7 @@ class GradientPart(TensorPart):
         )
 
     def _unscale(self, func: Function, gradients: Sequence[Any], found: torch.Tensor, factor: torch.Tensor) -> None:
-        """For GradScaler: an overflow on any rank is found on all. Stages may list different gradients."""
+        """For GradScaler: an overflow on any rank is found on all."""
         ranks = _alive(self.source.ranks).meet("unscales gradients")
         for gradient in gradients:
             source = gradient.source if isinstance(gradient, GradientPart) else None

@@ -5,6 +5,8 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
+from operator import attrgetter
 from sys import getrefcount
 from typing import Any, Protocol
 
@@ -46,6 +48,9 @@ class Gradients(Protocol):
 
     def has(self, parameter: torch.Tensor) -> bool:
         """Whether the next step updates this parameter."""
+
+    def num_changes(self) -> int:
+        """Number of operations that have changed gradients in place."""
 
     def forget(self) -> None:
         """Remove all gradients."""
@@ -181,6 +186,10 @@ class GradientsInBuffers:
     def has(self, parameter: torch.Tensor) -> bool:
         """The training loop may have set it to None."""
         return parameter.grad is not None
+
+    def num_changes(self) -> int:
+        """Through `p.grad`, or through the pieces that an optimizer gets."""
+        return sum(map(attrgetter("_version"), chain(self._views.values(), self._slots.values())))
 
     def forget(self) -> None:
         """Same as zero_grad()."""

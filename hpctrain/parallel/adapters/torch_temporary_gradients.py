@@ -74,6 +74,10 @@ class GradientsThroughBuffers:
         """Whether any rank has a gradient."""
         return parameter in self._anywhere
 
+    def num_changes(self) -> int:
+        """0: no loop sees these buffers."""
+        return 0
+
     def forget(self) -> None:
         """Starts the next step."""
         self._here.clear()

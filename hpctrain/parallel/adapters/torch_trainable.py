@@ -312,6 +312,10 @@ class TorchTrainable:
         terms.is_apart = lambda: typed.has_earlier
         return self._typed
 
+    def num_gradient_changes(self) -> int:
+        """The sum of torch's version counters."""
+        return self._gradients.num_changes()
+
     def expect_passes(self, number: int) -> None:
         """For the user's hooks of parameters."""
         if self._user_hooks:

@@ -24,7 +24,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.adapters.torch_grad_scaler import release, scale_stages
+from hpctrain.parallel.adapters.torch_grad_scaler import create_scales_on_demand
 from hpctrain.parallel.adapters.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.parallel.adapters.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
@@ -124,7 +124,7 @@ class TypedGradients:
         self.is_shown = True
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         if self._in_stages:
-            scale_stages(synchronizer.optimizers, [entry.parameter for entry in self._entries if not entry.is_here])
+            create_scales_on_demand()
 
     def watch(self, nodes: Sequence[Any]) -> Sequence[Any]:
         """Register hooks that run before autograd adds to each `p.grad`. Returns their handles."""
@@ -424,7 +424,6 @@ class TypedGradients:
         """See `LoopGradients`."""
         self.forget()
         self._is_closed = True
-        release(self._synchronizer.optimizers)
         if all(self._ranks is not group for group in (self._plan.world, *self._plan.axes.values())):
             self._ranks.close()
 

@@ -356,3 +356,34 @@ def test_a_model_is_compiled_while_it_has_gradients(group: Group, mesh: str) -> 
         torch.compiler.reset()
         x = torch.ones(2, 6).double()
         torch.testing.assert_close(torch.compile(loop.model, backend="eager")(x), Loop().model(x))
+
+
+@pytest.mark.filterwarnings("ignore:no gradient of")
+def test_plain_replicas_know_the_norm_after_a_step_until_gradients_are_overwritten(group: Group) -> None:
+    with loop_on(group, "replicas") as loop:
+        loop.backward(1)
+        loop.optimizer.step()
+        loop.optimizer.zero_grad(set_to_none=False)
+        with pytest.raises(hpctrain.ModelError, match=r"has overwritten its gradients: call it before step"):
+            loop.norm()
+    with loop_on(group, "replicas", clip_norm=0.1) as loop:
+        loop.backward(1)
+        loop.optimizer.step()
+        assert loop.norm() > 0.2
+        assert float(get_total_norm(loop.gradients)) == pytest.approx(0.1, rel=1e-5)
+
+
+@pytest.mark.many_cases
+@pytest.mark.filterwarnings("ignore:no gradient of")
+@pytest.mark.parametrize("mesh", ["replicas", "not read"])
+def test_a_step_that_is_left_out_leaves_no_errors_of_compression(group: Group, mesh: str) -> None:
+    results = []
+    for skips in (True, False):
+        with loop_on(group, mesh, compression="int8") as loop:
+            for step in (1, 2, 3) if skips else (1, 3):
+                loop.optimizer.zero_grad()
+                loop.backward(step, lambda loss, step=step: loss * (math.inf if step == 2 else 1))
+                if math.isfinite(loop.norm()):
+                    loop.optimizer.step()
+            results.append(loop.results())
+    torch.testing.assert_close(*results, rtol=0, atol=0.01)
