@@ -21,6 +21,7 @@ import hpctrain
 from hpctrain import Group
 from hpctrain.collectives import nodes as nodes_module
 from hpctrain.layout.blocks import block
+from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 
@@ -318,7 +319,7 @@ def test_what_is_saved_of_a_part_is_that_part(group: Group, settings: dict[str, 
     with hpctrain.consensus(model):
         assert saved_bytes(model[2].state_dict()) <= alone[0] + 64
         assert saved_bytes(model[4].bias) <= alone[1] + 64
-        for values in optimizer.state.get(model[4].bias, {}).values():
+        for values in visible(optimizer.state.get(model[4].bias, {})).values():
             assert saved_bytes(values) <= alone[1] + 64
         weights = safetensors.torch.load(safetensors.torch.save(model.state_dict()))
         assert all(torch.equal(weights[name], tensor) for name, tensor in model.state_dict().items())

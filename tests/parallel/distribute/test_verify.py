@@ -16,6 +16,7 @@ from hpctrain.job.settings import Parallel
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
+from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.verify import Verification
@@ -176,7 +177,7 @@ def test_resync_gives_everybody_what_most_hold(nodes: Group, name: str) -> None:
     training.steps(3)
     before = training.weights()
     is_apart = name != "node_shared" or nodes.num_nodes == 2
-    state = training.optimizer.state.get(training.model[0].bias, {})
+    state = visible(training.optimizer.state.get(training.model[0].bias, {}))
     moment = state.get("exp_avg")
     if is_apart and nodes.rank == 1:
         spoil(kept(training, "2.weight"))
