@@ -41,9 +41,9 @@ class Finding:
 
 @torch.no_grad()
 def check_additivity(
-    evaluate: Evaluate, tensors: Sequence[torch.Tensor | None], targets: range, num_samples: int, group_size: int
+    evaluate: Evaluate, tensors: Sequence[torch.Tensor | None], targets: range, num_samples: int
 ) -> Finding | None:
-    """Compare losses of groups of `group_size` samples, and of two groups. None if `evaluate` raises an exception.
+    """Compare the losses of two groups of samples with that of both. None if `evaluate` raises an exception.
 
     `tensors`: with `num_samples` samples each; None for those that the loss does not use. Those numbered `targets` have
     samples on the first axis. For the others this is only likely, so the loss passes if it does for any of their dims.
@@ -60,7 +60,7 @@ def check_additivity(
     with warnings.catch_warnings(), torch.random.fork_rng(gpus):
         warnings.simplefilter("ignore")
         for cuts in layouts:
-            found = _Groups(evaluate, tensors, cuts, targets, num_samples).test(group_size)
+            found = _Groups(evaluate, tensors, cuts, targets, num_samples).test()
             if found and not found.mismatch:
                 return found
             first = first or found
@@ -103,7 +103,8 @@ class _Groups:
         self._evaluate, self._tensors, self._cuts = evaluate, tensors, cuts
         self._targets, self._num_samples = targets, num_samples
 
-    def test(self, size: int) -> Finding | None:
+    def test(self) -> Finding | None:
+        size = (self._num_samples + 1) // 2  # so two groups need no more memory than the loss itself
         first, last = [*range(size)], [*range(self._num_samples - size, self._num_samples)]
         alone, doubled = self._compute(first), self._compute(first, first)
         if alone is None or doubled is None:

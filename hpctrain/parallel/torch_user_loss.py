@@ -91,17 +91,13 @@ class UserLoss:
         if with_padding in self._replayed:
             return
         # In an evaluation the result itself may be a number that Python has counted.
-        kind = recording.functions, recording.unexplained if loss.requires_grad else ()
+        numbers = recording.unexplained if loss.requires_grad else ()
+        kind = getattr(self._function, "__code__", None), recording.functions, numbers
         if self._called.get(kind) is False:
             return
         num_outputs, num_given = (len([*tensors_in(nest)]) for nest in (arguments[0], arguments))
-        half = (num_samples + 1) // 2  # two groups need no more memory than the loss itself
         test = partial(check_additivity, targets=range(num_outputs, num_given), num_samples=num_samples)
-        found = test(
-            recording.replay,
-            _used(recorder, recording),
-            group_size=min(half, 2) if signature in self._replayed else half,
-        )
+        found = test(recording.replay, _used(recorder, recording))
         has_passed = found is not None and not found.mismatch
         if has_passed and (not recording.unexplained or kind in self._called):
             assert found
@@ -109,7 +105,7 @@ class UserLoss:
             if found.is_conclusive:
                 self._replayed[with_padding] = True
             return
-        found = test(partial(self._call_again, arguments), recorder.given[:num_given], group_size=half)
+        found = test(partial(self._call_again, arguments), recorder.given[:num_given])
         self._conclude(found, kind, replays_agree=has_passed)
 
     def _call_again(self, arguments: Any, tensors: Sequence[torch.Tensor], _: int) -> tuple[torch.Tensor, list[Any]]:
