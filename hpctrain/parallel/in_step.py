@@ -28,15 +28,22 @@ def require_in_step(group: Group, action: str, flag: bool = False) -> bool:
     try:
         largest, inverted_smallest, is_set = group.all_reduce(numbers, Op.MAX).view(np.int64).tolist()
     except DifferentCallsError as error:
-        raise out_of_step(group, action) from error
+        raise _out_of_step(group, action) from error
     if largest != ~inverted_smallest:
         actions = listed_by_rank(group.gather_by_world_rank(_after_failure(group, action)).items())
         raise ModelError(f"ranks are at different points of the program: {actions}. {_ADVICE}")
-    recorder.failure = ""
+    recorder.failure = recorder.failure if group.calls.world_ranks == [group.world_rank] else ""  # nobody has met it
     return bool(is_set)
 
 
-def out_of_step(group: Group, action: str) -> ModelError:
+def left_behind(group: Group, action: str) -> ModelError:
+    """The error for a rank in a pass that another one has left. That one prints its own first, with the cause."""
+    error = _out_of_step(group, action)
+    error.is_consequence = True
+    return error
+
+
+def _out_of_step(group: Group, action: str) -> ModelError:
     """The error for a rank whose `action` has met another collective."""
     others = [rank for rank in group.calls.world_ranks if rank != group.world_rank]
     return ModelError(

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import CommunicationError, HpctrainError, ModelError, SettingsError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.agreement import OptionAgreement
 from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
-from hpctrain.parallel.in_step import note_failure
+from hpctrain.parallel.in_step import left_behind, note_failure, require_in_step
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
@@ -169,6 +170,8 @@ class Synchronizer:
 
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
+        if self.layers:
+            require_in_step(self.plan.axes["domain"], "the start of forward_backward()")
         if self._loop_gradients:
             self._loop_gradients.before_batch()
 
@@ -179,6 +182,8 @@ class Synchronizer:
             with self._typed_batch():
                 yield
         except Exception as error:
+            if self.layers and isinstance(error, DifferentCallsError):
+                raise left_behind(self.plan.world, "forward_backward()") from error
             if self.layers:
                 note_failure(self.plan.world, "forward_backward()", error)
             raise

@@ -30,7 +30,7 @@ from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.in_step import note_failure, out_of_step, require_in_step
+from hpctrain.parallel.in_step import left_behind, note_failure, require_in_step
 from hpctrain.parallel.tensor.torch_bypasses import close_bypasses
 from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
@@ -103,7 +103,7 @@ class _Split:
     label: str
 
     def whole(self, own: torch.Tensor) -> torch.Tensor:
-        return self.cut.gather(own, self.label)
+        return self.cut.gather(own, f"gathering {self.label}")
 
     def own(self, whole: torch.Tensor) -> torch.Tensor:
         if whole.dim() < -self.cut.dim or whole.shape[self.cut.dim] != self.cut.part.length:
@@ -111,7 +111,7 @@ class _Split:
                 f"{self.label} must have {self.cut.part.length} elements in dim {self.cut.dim}, which ranks divide, "
                 f"but has the shape {tuple(whole.shape)}"
             )
-        return own_part(whole, self.cut, self.label)
+        return own_part(whole, self.cut, f"gathering the gradient of {self.label}")
 
 
 @dataclass(frozen=True)
@@ -272,7 +272,7 @@ class WholeModule:
             self.shown.end_pass()
             self._show_attributes()
         except DifferentCallsError as error:
-            raise out_of_step(self.group, action) from error
+            raise left_behind(self.group, action) from error
         except Exception as error:
             note_failure(self.group, action, error)
             raise
