@@ -543,16 +543,23 @@ class Synchronizer:
 
         It may be inside `consensus`.
         """
-        with self.gathering.left():
-            self._take_in_weights()
-            with nullcontext() if self._agreeing else self._agreed():
-                yield
+        with self.gathering.left(), self._with_plain_layers("hpctrain.state_dict()"), self._settled():
+            yield
+
+    def _with_plain_layers(self, action: str) -> AbstractContextManager[object]:
+        return self.layers.stepping(action) if self.layers else nullcontext()
+
+    @contextmanager
+    def _settled(self) -> Iterator[None]:
+        self._take_in_weights()
+        with nullcontext() if self._agreeing else self._agreed():
+            yield
 
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Context in which ranks may replace their parts of the state; the strategy starts again from it. All ranks."""
-        with self.gathering.left(), self._agreeing.left():
-            with self.settled():
+        with self.gathering.left(), self._agreeing.left(), self._with_plain_layers("hpctrain.load_state_dict()"):
+            with self._settled():
                 self.plan.world.comm.idle_barrier()  # no rank reads shared memory any more
             yield
             self.plan.weight_sync.start_again()
@@ -613,7 +620,7 @@ class Synchronizer:
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
-        with self.layers.stepping("hpctrain.close()") if self.layers else nullcontext():
+        with self._with_plain_layers("hpctrain.close()"):
             self._close()
 
     def _close(self) -> None:
@@ -623,7 +630,7 @@ class Synchronizer:
         if any(self.plan.world.comm.gather_objects(self._passes > 0)):
             self.drop_step()  # its gradients may still be in transfer
         with self.local():
-            with self.settled():
+            with self._settled():
                 of_stage = with_tied(self._segments(), self._tied, self.plan.world)
                 state = WholeState(self.plan.axes["data"], of_stage)
             self._trainable.close(state)
