@@ -99,6 +99,11 @@ class LayerBlocks:
         """From shapes: allocates nothing."""
         return [sum(counts.values()) for counts in count_weights(self._own.layers, self._axes)]
 
+    @property
+    def num_frozen(self) -> Sequence[int]:
+        """All weights are trained."""
+        return [0] * len(self.names)
+
     def check_blocks(self, *, same_bits: bool) -> None:
         """Does nothing: the model is defined by its blocks."""
 

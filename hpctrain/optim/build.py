@@ -97,7 +97,7 @@ def build_torch_optimizer(settings: job.Optimizer, parameters: Iterable[torch.nn
         "adamw": (torch.optim.AdamW, adam),
     }
     optimizer, options = classes[s.name]
-    return optimizer(parameters, **shared, **options, **_implementation(s.name, parameters))
+    return optimizer([{"params": parameters}], **shared, **options, **_implementation(s.name, parameters))
 
 
 def set_lr_factors(optimizer: Any, factors: Mapping[str, float], named: Sequence[tuple[str, Any]]) -> None:

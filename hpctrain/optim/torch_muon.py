@@ -35,7 +35,7 @@ class Muon(torch.optim.Optimizer):
         """`matrices` have two dims; `others` are updated by AdamW."""
         groups = [{"params": matrices, "of_matrices": True}, {"params": others, "of_matrices": False}]
         options = {"lr": lr, "momentum": momentum, "betas": betas, "eps": eps, "weight_decay": weight_decay}
-        super().__init__([its for its in groups if its["params"]], options)
+        super().__init__([its for its in groups if its["params"]] or groups, options)
         self.over_matrices: OverMatrices = alone
 
     @torch.no_grad()

@@ -87,6 +87,10 @@ class Blocks(DivisibleModel, Protocol):
     def num_weights(self) -> Sequence[int]:
         """Number of weights of each block on this rank; weights that several blocks share count for each."""
 
+    @property
+    def num_frozen(self) -> Sequence[int]:
+        """The same for weights that are not trained, which `num_weights` leaves out."""
+
     def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
         """Like `build`, but changes to these blocks do not affect the result of a later `build`.
 
@@ -96,16 +100,16 @@ class Blocks(DivisibleModel, Protocol):
 
 
 def build_stage(model: DivisibleModel, chunks: Mapping[int, range] | None) -> Stage:
-    """`model.build`; raises ModelError for a stage without weights to train."""
+    """`model.build`; raises ModelError for a stage without weights."""
     stage = model.build(chunks)
     if chunks:
-        check_trained(stage, model.names, chunks)
+        check_weights(stage, model.names, chunks)
     return stage
 
 
-def check_trained(stage: Stage, names: Sequence[str], chunks: Mapping[int, range]) -> None:
-    """Raise ModelError if a stage with these chunks of the blocks `names` has no weights to train."""
-    if not any(getattr(parameter, "requires_grad", True) for _, parameter in stage.model.named_parameters()):
+def check_weights(stage: Stage, names: Sequence[str], chunks: Mapping[int, range]) -> None:
+    """Raise ModelError if a stage with these chunks of the blocks `names` has no weights. They may be frozen."""
+    if not [*stage.model.named_parameters()]:
         own = [names[index] for blocks in chunks.values() for index in blocks]
         raise ModelError(
             f"a stage of the pipeline has nothing to train, because it only contains the blocks {own}: use "

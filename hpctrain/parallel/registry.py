@@ -68,9 +68,14 @@ def register_cut(model: Any) -> None:
     _CUT.add(model)
 
 
+def _registered(model: Any) -> Any:
+    """A loop may use a wrapper that `torch.compile` has put around a distributed model."""
+    return model if model in _MODELS else getattr(model, "_orig_mod", model)
+
+
 def synchronizer_of(model: Any, caller: str) -> Synchronizer:
     """The synchronizer of `model`. Raises ModelError with the name `caller` if there is none."""
-    entry = _MODELS.get(model)
+    entry = _MODELS.get(_registered(model))
     synchronizer = entry.synchronizer() if entry is not None else None
     if synchronizer is None:
         raise ModelError(f"{caller}: this {type(model).__qualname__} is not distributed; call distribute first")
@@ -96,6 +101,7 @@ def is_distributed_whole(model: Any) -> bool:
 
 def unregister(model: Any) -> None:
     """Nothing is at work on `model` any more."""
+    model = _registered(model)
     del _MODELS[model]
     object.__delattr__(model, "_synchronizer")
 

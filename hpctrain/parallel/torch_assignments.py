@@ -28,7 +28,7 @@ def watch_assignments(kind: type[torch.Tensor], label: Callable[[Any], str]) -> 
 def _library() -> torch.library.Library:
     """The operator is replaced as long as this exists."""
     library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    for key in ("AutogradCPU", "AutogradCUDA"):
+    for key in ("AutogradCPU", "AutogradCUDA", "AutogradMeta"):
         library.impl(_OPERATOR, _check, key)  # type: ignore[no-untyped-call]
     return library
 

@@ -23,8 +23,9 @@ from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
+from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.axes import ModelAxes
-from hpctrain.parallel.divisible import Stage, check_trained
+from hpctrain.parallel.divisible import Stage, check_weights
 from hpctrain.parallel.domain.torch_split_check import checked_split
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks, ModuleBlocks, lists_blocks
@@ -147,16 +148,25 @@ class UserModule:
     @property
     def num_weights(self) -> Sequence[int]:
         """Counts only trained weights."""
+        return self._count(trained=True)
+
+    @property
+    def num_frozen(self) -> Sequence[int]:
+        """Counts the other weights."""
+        return self._count(trained=False)
+
+    def _count(self, *, trained: bool) -> Sequence[int]:
         held = {
             parameter: prod(held_shape(self.parts[name])) if name in self.parts else parameter.numel()
             for name, parameter in self._module.named_parameters()
-            if parameter.requires_grad
+            if parameter.requires_grad == trained
         }
         blocks = [self._module] if self._is_one_block else self._blocks.modules
         return [sum(held.get(parameter, 0) for parameter in block.parameters()) for block in blocks]
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """See `ModuleBlocks.check`."""
+        check_trained(self._module)
         self._blocks.check(self._inputs, same_bits=same_bits)
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
@@ -225,6 +235,7 @@ class LoopModule(UserModule):
         settings: Parallel,
         seed: int,
     ) -> None:
+        check_trained(module)
         super().__init__(module, example_inputs, placements)
         self._optimizers, self._settings, self._seed = optimizers, settings, seed
 
@@ -259,7 +270,9 @@ class LoopModule(UserModule):
         if num_chunks == 1:
             return None
         blocks, cut = self._blocks, self._settings.cut
-        starts = cut_evenly(blocks.work, blocks.num_weights, num_chunks) if cut == "auto" else cut
+        can_all_train = sum(map(bool, blocks.num_weights)) >= num_chunks
+        num_weights = blocks.num_weights if can_all_train else blocks.num_all_weights
+        starts = cut_evenly(blocks.work, num_weights, num_chunks) if cut == "auto" else cut
         return chunk_ranges(len(blocks.names), starts, num_chunks)
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
@@ -272,13 +285,14 @@ class LoopModule(UserModule):
             split = self._split(stage, chunks, self._optimizers)
             num_stages = self._axes.num_stages
             in_halves = schedule_of(self._settings, num_stages, num_stages).splits_backward
-            self.stage = LoopStage(self._module, stage, in_halves=in_halves)
+            earlier = {number: self._blocks.parameters_before(blocks.start) for number, blocks in chunks.items()}
+            self.stage = LoopStage(self._module, stage, earlier, in_halves=in_halves)
         return split
 
     def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
         """Raises ModelError before any rank changes its optimizers."""
         stage = self._cut(chunks)
-        check_trained(stage, self.names, chunks)
+        check_weights(stage, self.names, chunks)
         if isinstance(self._blocks, ForwardBlocks):
             with trial_passes():
                 self._blocks.try_out(stage.chunks, chunks)

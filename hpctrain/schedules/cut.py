@@ -35,13 +35,14 @@ class BlockCost:
         backward_input: seconds for the gradient of its inputs.
         backward_weight: seconds for the gradient of its weights.
         output_bytes: of its outputs.
-        weight_bytes: of its weights, 0 for a block without any. Their gradients need as many.
+        weight_bytes: of its trained weights, 0 for a block without any. Their gradients need as many.
         optimizer_bytes: of the optimizer state for them.
         saved_bytes: of what its forward pass keeps for the backward pass.
         update: seconds of the optimizer's step, once for all micro-batches.
         exchanges: between the ranks that compute this block together, in the forward and in the backward pass. The
             seconds above do not include them.
         spread: repeated timings gave at least and at most this many times the seconds above.
+        frozen_bytes: of its other weights.
     """
 
     forward: float
@@ -54,6 +55,12 @@ class BlockCost:
     update: float = 0.0
     exchanges: tuple[Sequence[LayerExchange], Sequence[LayerExchange]] = ((), ())
     spread: tuple[float, float] = (1.0, 1.0)
+    frozen_bytes: float = 0.0
+
+    @property
+    def held_bytes(self) -> float:
+        """Of all its weights."""
+        return self.weight_bytes + self.frozen_bytes
 
     @property
     def seconds(self) -> float:
@@ -72,7 +79,7 @@ class BlockCost:
 
     def kept_bytes(self, micro_batches: float) -> float:
         """Memory, including the activations of this number of micro-batches."""
-        return 2 * self.weight_bytes + self.optimizer_bytes + micro_batches * self.saved_bytes
+        return self.held_bytes + self.weight_bytes + self.optimizer_bytes + micro_batches * self.saved_bytes
 
 
 def chunk_ranges(num_blocks: int, cut: Sequence[int], num_chunks: int) -> list[range]:
@@ -147,10 +154,10 @@ def fastest_cut(
         times = times_of(costs, chunk_ranges(num_blocks, cut, num_chunks), message)
         return simulation_of(schedule).run(times).makespan
 
-    with_weights, cuts = sum(cost.weight_bytes > 0 for cost in costs), []
+    with_weights, cuts = sum(cost.held_bytes > 0 for cost in costs), []
     if with_weights >= schedule.placement.num_stages:
         if num_chunks * num_blocks**2 > _MOST_EXAMINED:
-            return _by_shares([cost.seconds for cost in costs], [cost.weight_bytes for cost in costs], num_chunks)
+            return _by_shares([cost.seconds for cost in costs], [cost.held_bytes for cost in costs], num_chunks)
         cuts = _balanced_cuts(costs, schedule, message, memory_bytes) or _balanced_cuts(costs, schedule, message, inf)
     if not cuts:
         raise SettingsError(
@@ -225,7 +232,7 @@ def _balanced_cuts(
                 own, own_bytes = upto[end] - upto[begin], bytes_upto[end] - bytes_upto[begin]
                 if own > most and later:
                     break
-                has_weights = any(its.weight_bytes for its in costs[begin:end])
+                has_weights = any(its.held_bytes for its in costs[begin:end])
                 share = (upto[-1] - upto[end]) / max(len(later), 1)
                 for cut in cuts:
                     seconds, num_bytes = _added(cut.seconds, stage, own), _added(cut.num_bytes, stage, own_bytes)

@@ -29,11 +29,15 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
         )
 
 
+def check_trained(model: torch.nn.Module) -> None:
+    """Raise ModelError for a frozen model. It must be the whole one: a stage of a pipeline may be frozen."""
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ModelError("no parameter of the model requires a gradient, so there is nothing to train")
+
+
 def describe_module(model: torch.nn.Module) -> Iterator[tuple[tuple[str, str], str]]:
     """Description of parameters and buffers. Raises ModelError for what cannot be distributed."""
     named = dict(model.named_parameters())
-    if not any(parameter.requires_grad for parameter in named.values()):
-        raise ModelError("no parameter of the model requires a gradient, so there is nothing to train")
     tensors = {**named, **dict(model.named_buffers())}
     for name, tensor in tensors.items():
         if torch.nn.parameter.is_lazy(tensor):

@@ -70,8 +70,8 @@ class GradientsInBuffers:
         }
         self._views = {parameter: self._view(parameter) for parameter in self._slots}
         self._storages = {parameter: view.untyped_storage() for parameter, view in self._views.items()}
-        first = next(iter(self._slots))
-        self._num_own_uses, self._num_own_tensors = self._num_uses(first), self._num_tensors(first)
+        for first in [*self._slots][:1]:  # a frozen stage has none
+            self._num_own_uses, self._num_own_tensors = self._num_uses(first), self._num_tensors(first)
         self._addresses = {parameter: slot.data_ptr() for parameter, slot in self._slots.items()}
         self._are_means = False  # whether they were averaged, and no pass came since
 

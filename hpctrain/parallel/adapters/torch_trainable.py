@@ -69,7 +69,7 @@ class TorchTrainable:
         self._gradient_sync = plan.gradient_sync
         self._on_demand = plan.weight_sync.on_demand
         named = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-        if not named:
+        if not named and plan.placement.num_stages == 1:
             raise ModelError("no parameter of the model requires a gradient, so there is nothing to train")
         self._names = [name for name, _ in named]
         self._optimizers = optimizers

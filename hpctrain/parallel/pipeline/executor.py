@@ -144,7 +144,7 @@ class Executor:
                     if not isinstance(instruction, Reduce):  # which raises on all ranks that average
                         self._left = chain([instruction], self._left)
                     raise
-        self._messages.finish()
+            self._messages.finish()  # the last stage may still ask for weights
 
     def cancel(self) -> None:
         """After `run` has raised an exception on this rank: end the waits of other stages and replicas for it.

@@ -80,7 +80,10 @@ class StageMessages:
 
     Attributes:
         is_under_way: whether a step has begun and not finished. After an exception some of its messages may be left.
+        at_finish: is called once, by the next `finish`.
     """
+
+    at_finish: Callable[[], None] | None = None
 
     def __init__(self, group: Group) -> None:
         """All ranks of the group."""
@@ -146,6 +149,9 @@ class StageMessages:
         self._departures.clear()
         if self._on_node:
             self._on_node.finish()
+        if at_finish := self.at_finish:
+            self.at_finish = None
+            at_finish()
         self.is_under_way = False
 
     def close(self) -> None:

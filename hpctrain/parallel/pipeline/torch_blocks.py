@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.modules.conv import _ConvNd
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
@@ -18,18 +18,23 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_listed_chunk import ListedChunk
-from hpctrain.parallel.pipeline.torch_module_chunk import uncompiled
-from hpctrain.parallel.pipeline.torch_other_stages import forget_derived, give_away
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, uncompiled
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
+    batch_norms,
     check_alone,
     forked_random,
     random_state,
     refuse_changing,
     refuse_random,
+    refuse_statistics,
     refuse_unkeyed,
+    set_mode,
     tolerating_errors,
 )
+from hpctrain.parallel.torch_assignments import watch_assignments
+from hpctrain.tracing.torch_pytree import each_tensor
 from hpctrain.tracing.torch_snapshot import unchanged
 
 
@@ -63,6 +68,15 @@ class ModuleBlocks:
     def num_weights(self) -> Sequence[int]:
         """Counts only trained weights."""
         return [sum(its.numel() for its in block.parameters() if its.requires_grad) for _, block in self._blocks]
+
+    @property
+    def num_all_weights(self) -> Sequence[int]:
+        """Also counts frozen ones."""
+        return [sum(parameter.numel() for parameter in block.parameters()) for _, block in self._blocks]
+
+    def parameters_before(self, number: int) -> Sequence[torch.nn.Parameter]:
+        """Those of all blocks before this one."""
+        return [parameter for _, block in self._blocks[:number] for parameter in block.parameters()]
 
     @property
     def work(self) -> Sequence[float]:
@@ -113,12 +127,16 @@ class ModuleBlocks:
                     f"of the {kind}: create it as an attribute in __init__"
                 )
         self._check_listed(blocks)
-        for name, module in self._module.named_modules():
-            if isinstance(module, _BatchNorm) or (isinstance(module, _NormBase) and module.track_running_stats):
-                raise ModelError(
-                    f'the layer "{name}" ({type(module).__name__}) normalises over the samples of a micro-batch, so a '
-                    "pipeline would not give the result of one rank: use GroupNorm or LayerNorm instead"
-                )
+        self._check_norms(blocks)
+
+    def _check_norms(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
+        """A job calls `train()` of the module in one process, and that of the blocks in stages."""
+        norms = batch_norms(self._module)
+        for trained in ([self._module], [block for _, block in blocks]) if norms else ():
+            with unchanged(self._module):
+                for module in trained:
+                    module.train()
+                refuse_statistics(norms, "override train() of the layer or of its block")
 
     def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
         for name in self._unlisted(blocks):
@@ -139,7 +157,7 @@ class ModuleBlocks:
             self._check_uses()
         with unchanged(self._module), forked_random(inputs):
             for training in (True, False):
-                self._module.train(training)
+                set_mode(self._module, training=training)
                 self._check_mode(inputs)
 
     def _check_mode(self, inputs: torch.Tensor) -> None:
@@ -189,12 +207,21 @@ class ModuleBlocks:
         samples = [slice(0, 1), slice(len(inputs) - 1, len(inputs))]
         given: list[Any] = [inputs[its] for its in samples]
         with unchanged(self._module), tolerating_errors():
-            for _, block in self._blocks:
+            for index, (_, block) in enumerate(self._blocks):
+                compute = self._alone(index)
                 for number, its in enumerate(samples):
                     key_dropout(block, 0, np.arange(len(inputs))[its])
-                    given[number] = block(given[number].clone())
-            return not torch.equal(inputs[0], inputs[-1]) and are_alike(given, [outputs[its] for its in samples])
+                    given[number] = compute(inputs[its], given[number].clone())
+            expected = [each_tensor(outputs, itemgetter(sample)) for sample in samples]
+            return not torch.equal(inputs[0], inputs[-1]) and are_alike(given, expected) and self._may_return(outputs)
         return False
+
+    def _alone(self, index: int) -> Callable[[Any, Any], Any]:
+        """Computes a block as a stage would, from the inputs of the module and the activations before it."""
+        return lambda _, x: self._blocks[index][1](x)
+
+    def _may_return(self, outputs: Any) -> bool:
+        return isinstance(outputs, torch.Tensor)
 
     def _is_right(self, number: int, x: torch.Tensor, expected: torch.Tensor) -> bool:
         """Whether this block, computed separately, returns the expected activations."""
@@ -237,7 +264,9 @@ class ModuleBlocks:
             own_modules = [module for _, block in parts[number] for module in block.modules()]
             own_names = {module: names[module] for module in own_modules if module in names}
             refuse_unkeyed(chunk, own_names)
-            refuse_changing(chunk, own_names | {module: names[module] for module in self._around})
+            if isinstance(chunk, ModuleChunk):
+                chunk.assign(own_modules)
+            refuse_changing(chunk, own_names | {module: names[module] for module in self._around}, ())
         # All names in the whole module: of several names the first counts, which may be in no block, or in others.
         own_blocks = [block for part in parts.values() for _, block in part]
         here = {parameter for block in own_blocks for parameter in block.parameters()}
@@ -274,8 +303,20 @@ class LoopBlocks(ModuleBlocks):
     def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
         """`ListedChunk` checks that `forward` does not need other parameters."""
 
+    def _check_norms(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
+        """Each step checks their modes, which the loop sets."""
+        refuse_statistics({name: norm for name, norm in batch_norms(self._module).items() if norm.running_mean is None})
+
     def _chunk(self, numbers: range) -> torch.nn.Module:
         return ListedChunk(self._module, numbers, next(iter(self._unlisted(self._blocks)), ""))
+
+    def _alone(self, index: int) -> Callable[[Any, Any], Any]:
+        chunk = self._chunk(range(index, index + 1))
+        assert isinstance(chunk, ModuleChunk)
+        return lambda inputs, x: (chunk.begin_pass(inputs), chunk(x))[1]  # type: ignore[func-returns-value]
+
+    def _may_return(self, outputs: Any) -> bool:
+        return True
 
     def _not_computed(self) -> Iterable[torch.nn.Module]:
         """The modules that only their own stage computes."""
@@ -289,9 +330,18 @@ class LoopBlocks(ModuleBlocks):
         idle.update(parameter for parameter in self._module.parameters() if parameter.is_floating_point())
         named = chain(self._module.named_parameters(), self._module.named_buffers())
         freed = {name: tensor for name, tensor in named if tensor in idle and tensor not in own}
+        modules = [*self._module.modules()]
+        beside = (module for module in modules if module not in (self._module, *self._around) and module not in inner)
+        of_others = (module for module in beside if own.isdisjoint(held := [*module.parameters()]) and held)
+        copies = {tensor for module in of_others for tensor in module.state_dict(keep_vars=True).values()}
+        for name, tensor in self._module.named_buffers():
+            if tensor in copies and tensor not in own and name not in freed:
+                give_away(tensor, name, is_copy=True)
+        watch_assignments(OfOtherStage, lambda tensor: tensor.refuse("`other.data = ...`"))
         for name, tensor in freed.items():
+            tensor.grad = None
             give_away(tensor, name)
-        forget_derived(inner)
+        forget_derived(modules)
         return [*freed.values()]
 
 

@@ -34,6 +34,7 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     forked_random,
     random_state,
     refuse_random,
+    set_mode,
     tolerating_errors,
 )
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
@@ -208,7 +209,7 @@ def _versions(module: torch.nn.Module) -> list[tuple[int, int]]:
 
 
 def _set_mode(module: torch.nn.Module, inputs: Any, *, training: bool) -> None:
-    module.train(training)
+    set_mode(module, training=training)
     key_dropout(module, 0, torch.arange(len(next(tensors_in(inputs)))))
 
 
@@ -244,7 +245,9 @@ class _SingleLayers:
         Raises _Unlike for a layer that needs more than these and the activations of the previous one, and ModelError if
         samples depend on each other, or layers return no gradient.
         """
-        self._check_gradient(passes[1])
+        first, *_ = passes[1].parameters_of([*self._layers.around[-1].children()])
+        if any(parameter.requires_grad for parameter in first):
+            self._check_gradient(passes[1])
         self._compute_others(inputs)
         try:
             return self._needed(passes)

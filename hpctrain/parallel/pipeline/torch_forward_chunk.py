@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from math import nan
@@ -11,8 +12,9 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, filled
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, filled, shape_only
 from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -38,6 +40,10 @@ class ForwardChunk(ModuleChunk):
     def __init__(self, layers: LayerList, numbers: range) -> None:
         super().__init__(layers.around[0], layers.around[1:])
         self._layers, self._numbers = layers, numbers
+        inside = {module for layer in layers.around[-1].children() for module in layer.modules()}
+        self._beside = [module for module in layers.around[0].modules() if module not in inside]
+        self._not_needed: set[torch.nn.Module] = set()
+        self._has_begun = False  # whether the pass has reached the first layer
         self._may_be_nan = False  # of itself, as where training diverges
 
     def forward(self, x: Any) -> Any:
@@ -57,10 +63,19 @@ class ForwardChunk(ModuleChunk):
                 )
         return result
 
+    def assign(self, layers: Sequence[torch.nn.Module]) -> Sequence[torch.Tensor]:
+        """The chunk also computes the others beside the list, perhaps with weights that it has for another purpose."""
+        needed = {*layers, *self._layers.around}
+        self._not_needed = {module for module in self._beside if module not in needed and [*module.parameters()]}
+        return self._repeat_iterations([*layers, *(inner for outer in self._not_needed for inner in outer.modules())])
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """They are "not a number", which integers cannot be."""
         for tensor in tensors_in([args, kwargs]):
-            if isinstance(tensor, OfOtherStage) and not tensor.is_floating_point():
+            if isinstance(tensor, OfOtherStage) and tensor.is_meta:  # in a hook
+                with computing_with(None):
+                    return func(*args, **kwargs)
+            if isinstance(tensor, OfOtherStage) and not (tensor.is_floating_point() or tensor.is_copy):
                 tensor.refuse("forward()")
         with plain():
             return func(*each_tensor(args, _without_gradient), **each_tensor(kwargs, _without_gradient))
@@ -77,7 +92,8 @@ class ForwardChunk(ModuleChunk):
     def _fill_absent(self, dtype: torch.dtype, number: float, *, again: bool = False) -> None:
         with plain():
             for tensor in self._layers.absent:
-                if again or tensor.dtype != dtype:  # with mixed precision
+                # The dtype differs with mixed precision. A loss may have borrowed the values.
+                if (again or tensor.dtype != dtype) and isinstance(tensor, OfOtherStage):
                     tensor.data = filled(tensor, dtype, number)
 
     def compute(self, x: Any, lacking: float = nan) -> Any:
@@ -87,40 +103,77 @@ class ForwardChunk(ModuleChunk):
         before = dict(holder._modules)
         layers: list[Any] = [*before.values()]
         instead = [*layers]
-        own = self.compiled(layers[begin:end])
-        for number, call in enumerate(own, begin):
-            if call is not layers[number]:
-                instead[number] = LayerStandIn(layers[number], partial(_call, call))
+        self.__dict__["_has_begun"] = not begin
+        for number, call in enumerate(self.compiled(layers[begin:end]), begin):
+            if begin or call is not layers[number]:
+                instead[number] = LayerStandIn(layers[number], partial(self._own_layer, call, x))
         if begin:
             nothing = torch.full_like(x, lacking)
             if x.is_floating_point():
                 self._fill_absent(x.dtype, lacking)
             for number, result in enumerate(self._layers.results[layers[begin].training][:begin]):
                 instead[number] = LayerStandIn(layers[number], partial(_pass_over, result, nothing))
-            instead[begin] = LayerStandIn(layers[begin], partial(_begin, own[0], x))
-        if end < len(layers):
-            instead[end] = LayerStandIn(layers[end], _end)
+        reached: list[int] = []  # later layers
+        for number in range(end, len(layers)):
+            instead[number] = LayerStandIn(layers[number], partial(self._later_layer, reached, x))
         holder._modules.update(zip(before, instead, strict=True))
         try:
-            # the module may change its inputs in place, and other chunks need them too
-            return self.call_module(each_tensor(self.inputs if begin else x, torch.clone))
+            with hooks_called_by(self._hook, self._beside) if begin else nullcontext():
+                # the module may change its inputs in place, and other chunks need them too
+                result = self.call_module(each_tensor(self.inputs if begin else x, torch.clone))
         finally:
             holder._modules.update(before)
+        if not (reached if end < len(layers) else self._has_begun):
+            raise ModelError(
+                f"forward() has called none of its layers from {end if end < len(layers) else begin} on, but a stage "
+                "of the pipeline begins there: let a layer return its input instead of leaving it out"
+            )
+        return result
+
+    def _own_layer(self, layer: Callable[..., Any], x: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """The first that is called gets these activations instead of its first tensor argument."""
+        if self._has_begun:
+            return layer(*args, **kwargs)
+        self.__dict__["_has_begun"] = True
+        given = [*args, *kwargs.values()]
+        first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
+        given[first] = x
+        return layer(*given[: len(args)], **dict(zip(kwargs, given[len(args) :], strict=True)))
+
+    def _later_layer(self, reached: list[int], x: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
+        reached.append(1)
+        raise ChunkEnded(next(tensors_in([args, kwargs]), None) if self._has_begun else x)
+
+    def _hook(self, hook: Callable[..., Any], _: bool, module: torch.nn.Module, *given: Any) -> Any:
+        """Before the first layer, hooks may change shapes. One that reads what another chunk computes ends there."""
+        hides_all = module in self._not_needed
+        if self._has_begun or not (hides_all or _has_nan(given)):
+            return hook(module, *given)
+        hidden = {x: shape_only(x, f"the activations of a {type(module).__name__}") for x in tensors_in(given)}
+        hidden = {x: unknown for x, unknown in hidden.items() if hides_all or _has_nan(x)}
+        try:
+            result = hook(module, *each_tensor(given, lambda x: hidden.get(x, x)))
+        except ModelError:
+            return None
+        originals = {unknown: x for x, unknown in hidden.items()}
+        return each_tensor(result, lambda x: originals.get(x, filled(x, x.dtype, nan).clone() if x.is_meta else x))
 
 
 class LayerStandIn(torch.nn.Module):
-    """Replaces a layer and has its attributes."""
+    """Replaces a layer for one pass, and has its attributes."""
 
     def __init__(self, layer: torch.nn.Module, answer: Callable[..., Any]) -> None:
-        super().__init__()
-        self._instead = layer, answer  # a tuple, so that the layer is not registered as a submodule
+        """Without that of Module, which takes as long as a small layer."""
+        self.__dict__["_instead"] = layer, answer
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_instead"][0], name)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Whatever is given to the layer."""
+        """Whatever is given to the layer, which calls its hooks itself."""
         return self._instead[1](args, kwargs)
+
+    __call__ = forward
 
 
 def _pass_over(result: Any, nothing: torch.Tensor, *_: Any) -> Any:
@@ -130,23 +183,7 @@ def _pass_over(result: Any, nothing: torch.Tensor, *_: Any) -> Any:
 
 
 def _without_gradient(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach() if isinstance(tensor, OfOtherStage) else tensor
-
-
-def _call(layer: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    return layer(*args, **kwargs)
-
-
-def _begin(layer: Callable[..., Any], activations: torch.Tensor, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a layer with these activations instead of the first tensor argument."""
-    given = [*args, *kwargs.values()]
-    first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
-    given[first] = activations
-    return layer(*given[: len(args)], **dict(zip(kwargs, given[len(args) :], strict=True)))
-
-
-def _end(args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
-    raise ChunkEnded(next(tensors_in([args, kwargs]), None))
+    return tensor.detach() if isinstance(tensor, OfOtherStage) and tensor.requires_grad else tensor
 
 
 def _has_nan(value: Any) -> bool:

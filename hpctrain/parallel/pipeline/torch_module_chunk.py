@@ -10,9 +10,12 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.pipeline.torch_other_stages import computing_with
+from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import call_with
 
 _IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)
@@ -47,7 +50,38 @@ class ModuleChunk(torch.nn.Module):
         super().__init__()
         vars(self).update(module=uncompiled(module), called=module)
         self._containers = containers
+        self._vectors: list[torch.Tensor] = []
+        self._before: Sequence[torch.Tensor] = ()
         self._compiled: dict[tuple[Any, torch.nn.Module], Callable[..., Any]] = {}
+
+    def assign(self, layers: Sequence[torch.nn.Module]) -> Sequence[torch.Tensor]:
+        """Set all modules whose results this chunk needs. Returns the buffers that its passes may change."""
+        return self._repeat_iterations(layers)
+
+    def _repeat_iterations(self, layers: Sequence[torch.nn.Module]) -> Sequence[torch.Tensor]:
+        """Let spectral_norm in these layers make one iteration for each batch, as in one process; returns its vectors.
+
+        They depend only on the weights, so each micro-batch repeats the iteration of the first.
+        """
+        for layer in layers:
+            hooks = (hook for hook in layer._forward_pre_hooks.values() if isinstance(hook, SpectralNorm))
+            prefixes = [""] if isinstance(layer, _SpectralNorm) else [hook.name for hook in hooks]
+            names = (prefix + name for prefix in prefixes for name in ("_u", "_v"))
+            self._vectors += [vector for name in names if (vector := layer._buffers.get(name)) is not None]
+        return self._vectors
+
+    def begin_batch(self, called: torch.nn.Module) -> None:
+        """Before the passes of all micro-batches. `called`: the module, or a wrapper of it that the loop uses."""
+        self.__dict__["called"] = called
+        with plain():
+            self._before = [vector.clone() for vector in self._vectors]
+
+    def begin_pass(self, inputs: Any) -> None:
+        """Before the pass of a micro-batch with these inputs of the module."""
+        self.__dict__["inputs"] = inputs
+        for vector, before in zip(self._vectors, self._before, strict=False):
+            with plain():
+                vector.data.copy_(before)  # through `data`: earlier passes have kept copies, or the same values
 
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """The result of an operation of the module on weights of other stages."""

@@ -20,6 +20,7 @@ import torch
 
 from hpctrain.parallel.torch_part import TensorPart, name_of, plain
 from hpctrain.tracing.torch_deferred_init import leave_without_memory
+from hpctrain.tracing.torch_init_recorder import exchange
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 Function = Callable[..., Any]
@@ -32,7 +33,8 @@ _RANDOM = {
     *("bernoulli", "bernoulli_", "cauchy_", "dropout", "exponential_", "geometric_", "kaiming_uniform_", "log_normal_"),
     *("normal_", "rand_like", "randint_like", "randn_like", "random_", "uniform_"),
 }
-_SUMS = {"add", "sub", "rsub"}
+_SUMS = {"add", "radd", "sub", "rsub"}
+_JOINING = {"cat", "concat", "stack"}
 _LINEAR = {"clone", "div", "mean", "mul", "neg", "reshape", "squeeze", "sum", "truediv", "view"}
 _OF_EACH_ELEMENT = {"abs", "div", "mul", "neg", "pow", "square", "truediv"}
 
@@ -42,14 +44,16 @@ class OfOtherStage(TensorPart):
 
     Attributes:
         weights_name: the name of that parameter or buffer.
-        real_device: its device; results are on the device "meta", so torch refuses `other.data = result`.
+        real_device: its device; results are on the device "meta".
+        is_copy: whether it is a buffer that keeps its memory, because chunks compute with it to learn shapes.
         own_terms: of a sum, those that this stage can differentiate.
-        own_elements: of the result of `cat` or `stack`, those that this stage can differentiate, 1-D.
+        own_elements: of the result of `cat` or `stack`, those that this stage has, 1-D.
     """
 
     precedence = 100
     weights_name: str
     real_device: torch.device
+    is_copy: bool = False
     own_terms: torch.Tensor | None = None
     own_elements: torch.Tensor | None = None
 
@@ -85,11 +89,23 @@ class OfOtherStage(TensorPart):
             return self._write(first, func, args, kwargs)
         if name in _CONVERTING:
             return self._convert(func, args, kwargs)
+        return self._apart(func, args, kwargs)
+
+    def _apart(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """An operation that returns new tensors."""
+        name, operands = name_of(func), [*tensors_in([args, kwargs])]
+        operation = name.strip("_")
+        unknown = [x for x in operands if isinstance(x, OfOtherStage)]
+        known = [x for x in operands if not isinstance(x, OfOtherStage)]
         result = self._shapes(func, args, kwargs)
-        if any(tensor.requires_grad for tensor in tensors_in(result)) and any(
-            map(_has_own, tensors_in([args, kwargs]))
-        ):
-            self._differentiable(result, func, args, kwargs)
+        if operation in _JOINING and known and not any(map(_has_own, unknown)):
+            result.own_elements = torch.cat([x.reshape(-1) for x in known])
+        elif any(x.own_elements is not None for x in unknown):
+            self._of_elements(result, func, args, kwargs)
+        elif any(x.requires_grad for x in tensors_in(result)) and any(map(_has_own, operands)):
+            if not _is_linear(operation, args, operands, unknown):
+                self.refuse(name)
+            result.own_terms = _call(func, args, kwargs, _own_terms)
         return result
 
     def _result(self, shape: torch.Tensor, device: torch.device | None = None) -> OfOtherStage:
@@ -131,7 +147,7 @@ class OfOtherStage(TensorPart):
         if any(root.numel() != 1 for root in roots) or next(tensors_in([args[1:], kwargs]), None) is not None:
             self.refuse("backward")
         own = [root.own_terms if isinstance(root, OfOtherStage) else root for root in roots]
-        if terms := [root for root in own if root is not None]:
+        if terms := [root for root in own if root is not None and root.requires_grad]:
             torch.autograd.backward(terms, retain_graph=kwargs.get("retain_graph"))
 
     def _write(self, target: torch.Tensor, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -149,34 +165,31 @@ class OfOtherStage(TensorPart):
                     return target.requires_grad_()
         if not isinstance(target, OfOtherStage) or (is_recorded and any(map(_has_own, operands))):
             self.refuse(name)
+        if target.is_copy and sum(isinstance(x, OfOtherStage) for x in operands) == 1:
+            with plain():
+                return func(*args, **kwargs)
         return None if name in ("__setitem__", "data=") else target
 
-    def _differentiable(self, result: Any, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-        """Give `result` its own terms or elements. Raises ModelError if their gradient needs other stages."""
-        name, operands = name_of(func), [*tensors_in([args, kwargs])]
+    def _of_elements(self, result: Any, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+        """Give `result` its own terms or elements. Raises ModelError if they need those of other stages."""
+        name, own = name_of(func), self.own_elements
         operation = name.strip("_")
-        unknown = [x for x in operands if isinstance(x, OfOtherStage)]
-        if operation in ("cat", "concat", "stack") and not any(map(_has_own, unknown)):
-            result.own_elements = torch.cat([x.reshape(-1) for x in operands if _has_own(x)])
-        elif len(operands) == 1 and self.own_elements is not None:
-            options = [its for its in (*args[1:], *kwargs.values()) if its is not None and its is not False]
-            if operation in _OF_EACH_ELEMENT:
-                result.own_elements = func(self.own_elements, *args[1:], **kwargs)
-            elif operation in ("sum", "mean") and not options:
-                result.own_terms = self.own_elements.sum() / (self.numel() if operation == "mean" else 1)
-            elif operation.endswith("norm") and options == [1] and "dim" not in {k for k, v in kwargs.items() if v}:
-                result.own_terms = self.own_elements.abs().sum()
-            else:
-                self.refuse(name)
-        elif all(x.own_elements is None for x in unknown) and _is_linear(operation, args, operands, unknown):
-            result.own_terms = _call(func, args, kwargs, _own_terms)
+        options = [option for option in (*args[1:], *kwargs.values()) if option is not None and option is not False]
+        if own is None or len([*tensors_in([args, kwargs])]) > 1:
+            self.refuse(name)
+        elif operation in _OF_EACH_ELEMENT:
+            result.own_elements = func(own, *args[1:], **kwargs)
+        elif operation in ("sum", "mean") and not options:
+            result.own_terms = own.sum() / (self.numel() if operation == "mean" else 1)
+        elif operation.endswith("norm") and options == [1] and kwargs.get("dim") is None:
+            result.own_terms = own.abs().sum()
         else:
             self.refuse(name)
 
 
 def _is_linear(operation: str, args: tuple[Any, ...], operands: list[torch.Tensor], unknown: list[Any]) -> bool:
     """Whether an operation is linear in all that is unknown or differentiated."""
-    if operation.removeprefix("r") in _SUMS:
+    if operation in _SUMS:
         return True
     others = [x for x in operands if x is not unknown[0]]
     if len(others) != len(operands) - 1 or any(x.requires_grad or isinstance(x, OfOtherStage) for x in others):
@@ -234,12 +247,19 @@ def filled(tensor: torch.Tensor, dtype: torch.dtype, number: float) -> torch.Ten
     return torch.full((), number, dtype=dtype, device=tensor.device).expand(tensor.shape)
 
 
-def give_away(tensor: torch.Tensor, name: str) -> None:
+def shape_only(tensor: torch.Tensor, name: str) -> torch.Tensor:
+    """Stands for a tensor like this one that another stage computes; `name` is used in messages."""
+    result = _shape_of(tensor)
+    OfOtherStage.mark(result, weights_name=name, real_device=tensor.device)
+    return result
+
+
+def give_away(tensor: torch.Tensor, name: str, *, is_copy: bool = False) -> None:
     """Free the values of a parameter or buffer of another stage; `name` is used in messages."""
     leave_without_memory(tensor)
-    tensor.grad = None
-    tensor.data = filled(tensor, tensor.dtype, nan)
-    OfOtherStage.mark(tensor, weights_name=name, real_device=tensor.device)
+    if not is_copy:
+        tensor.data = filled(tensor, tensor.dtype, nan)
+    OfOtherStage.mark(tensor, weights_name=name, real_device=tensor.device, is_copy=is_copy)
 
 
 def forget_derived(modules: Iterable[torch.nn.Module]) -> None:
@@ -248,10 +268,13 @@ def forget_derived(modules: Iterable[torch.nn.Module]) -> None:
         for name, parameter in module._parameters.items():
             derived = name.rpartition("_")[0]
             if isinstance(parameter, OfOtherStage) and torch.is_tensor(values := vars(module).get(derived)):
-                vars(module)[derived] = parameter._result(_shape_of(values))
+                vars(module)[derived] = shape_only(values, parameter.weights_name)
 
 
 def take_back(tensor: torch.Tensor, values: torch.Tensor) -> None:
     """Undo `give_away`."""
-    OfOtherStage.unmark(tensor, "weights_name", "real_device")
-    tensor.data = values
+    OfOtherStage.unmark(tensor, *(name for name in OfOtherStage.__annotations__ if name in vars(tensor)))
+    if tensor.is_meta:  # a result that the loop has made a buffer, as pruning does
+        exchange(tensor, values)
+    else:
+        tensor.data = values

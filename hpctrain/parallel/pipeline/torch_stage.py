@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import chain
 from traceback import walk_stack
 from typing import Any, NoReturn
@@ -17,9 +18,12 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
+from hpctrain.parallel.pipeline.torch_loans import Loans
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, refuse_call, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, take_back
+from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
+from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_part import plain
 
 
@@ -34,12 +38,17 @@ class LoopStage:
         needs_inputs: whether each chunk needs the inputs of the whole model in each pass; see `begin`.
     """
 
-    def __init__(self, module: torch.nn.Module, stage: Stage, *, in_halves: bool) -> None:
-        """`in_halves`: whether the schedule splits backward passes."""
-        self.module, self.model = module, stage.model
+    _loans: Loans | None = None
+
+    def __init__(
+        self, module: torch.nn.Module, stage: Stage, earlier: Mapping[int, Sequence[torch.Tensor]], *, in_halves: bool
+    ) -> None:
+        """`earlier`: the parameters before each chunk. `in_halves`: whether the schedule splits backward passes."""
+        self.module, self.model, self._earlier = module, stage.model, earlier
         self.chunks: Mapping[int, ModuleChunk] = stage.chunks
         self.needs_inputs = any(isinstance(chunk, ForwardChunk) for chunk in stage.chunks.values())
         self.weight_gradients = WeightGradients(stage.model, in_halves)
+        self._norms = batch_norms(module)
         self._hooks: list[Any] = []
         self._is_whole = False
 
@@ -52,9 +61,38 @@ class LoopStage:
             module.register_load_state_dict_post_hook(_others_not_missing),
         ]
 
+    def check_modes(self) -> None:
+        """Raise ModelError for layers, of any stage, that would use the statistics of a micro-batch."""
+        refuse_statistics(self._norms)
+
+    def batch(self, called: torch.nn.Module, plan: Plan) -> AbstractContextManager[None]:
+        """Context for the passes of all micro-batches. `called`: the module, or a compiled version. All ranks."""
+        for chunk in self.chunks.values():
+            chunk.begin_batch(called)
+        if self._loans is None:
+            self._loans = Loans(self.model, plan)
+            self.weight_gradients.borrowed = self._loans.borrowed
+        return self._loans.step()
+
+    @property
+    def has_borrowed(self) -> bool:
+        """Whether the loss of the last batch has left gradients of other stages here."""
+        return bool(self._loans and self._loans.gradients)
+
+    def repay(self) -> None:
+        """Pass them on; see `Loans.repay`. All ranks."""
+        assert self._loans
+        self._loans.repay()
+
     def begin(self, chunk: int, inputs: Any) -> None:
         """Set the inputs of the whole module for the next pass of a chunk."""
-        self.chunks[chunk].inputs = inputs
+        self.check_modes()
+        self.chunks[chunk].begin_pass(inputs)
+
+    def trains_before(self, chunk: int) -> bool:
+        """Whether earlier chunks need the gradient of the input of this one."""
+        with plain():
+            return any(parameter.requires_grad for parameter in self._earlier[chunk])
 
     @contextmanager
     def whole(self, stages: Group, *, is_wanted: bool = True) -> Iterator[None]:
@@ -68,23 +106,30 @@ class LoopStage:
         absent = self._gather(stages, is_wanted=is_wanted)
         for hook in self._hooks if is_wanted else ():
             hook.remove()
+        self.weight_gradients.close()  # copies of the module are ordinary ones
         self._is_whole = True
         try:
             yield
         finally:
             self._is_whole = False
+            self.weight_gradients.open()
             with returning_freed_memory():
-                for name, tensor in absent:
-                    give_away(tensor, name)
+                for give_back in absent:
+                    give_back()
                 forget_derived(self.module.modules())
             if is_wanted:
                 self.take_over()
 
-    def _gather(self, stages: Group, *, is_wanted: bool) -> Sequence[tuple[str, torch.Tensor]]:
-        """Give tensors of other stages their values; returns them with their names."""
+    def _gather(self, stages: Group, *, is_wanted: bool) -> Sequence[Callable[[], None]]:
+        """Give tensors of other stages their values; returns functions that undo this."""
         tensors = {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
         absent = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, OfOtherStage)}
         own = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items() if name not in absent}
+        undo = [
+            partial(give_away, tensor, name if tensor.is_meta else tensor.weights_name, is_copy=tensor.is_copy)
+            for name, tensor in absent.items()
+            if is_wanted
+        ]
         of_stages = stages.comm.gather_objects((own, [*absent] if is_wanted else []))
         for name in dict.fromkeys(chain.from_iterable(wanted for _, wanted in of_stages)):
             source = next(stage for stage, (held, _) in enumerate(of_stages) if name in held)
@@ -97,10 +142,12 @@ class LoopStage:
             stages.broadcast(values.view(-1).view(torch.uint8), source)
             if is_wanted and name in absent:
                 take_back(absent[name], values)
-        return [*absent.items()] if is_wanted else []
+        return undo
 
     def close(self) -> None:
-        """Make the layers of this stage ordinary ones again. The others stay without weights."""
+        """Make the layers of this stage ordinary ones again. The others stay without weights. All ranks."""
+        if self._loans:
+            self._loans.close()
         self.weight_gradients.close()
 
 
@@ -144,7 +191,8 @@ def _others_not_missing(module: torch.nn.Module, keys: Any) -> None:
     """A stage may load what it has saved."""
     named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
     others = {name for name, tensor in named if isinstance(tensor, OfOtherStage)}
-    keys.missing_keys[:] = [key for key in keys.missing_keys if key.removeprefix("_orig_mod.") not in others]
+    others |= {f"_orig_mod.{name}" for name in others}  # as a wrapper of torch.compile calls them
+    keys.missing_keys[:] = [key for key in keys.missing_keys if key not in others]
 
 
 def keep_own(optimizers: Sequence[torch.optim.Optimizer], stage: torch.nn.Module) -> None:

@@ -6,14 +6,14 @@ that change a buffer in each pass and layers whose output for a sample depends o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import chain
 from typing import Any, NoReturn
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
@@ -32,13 +32,16 @@ def refuse_unkeyed(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str])
     _watch(chunk, lambda inputs: refuse_random(names, partial(chunk.forward, *inputs), inputs))
 
 
-def refuse_changing(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]) -> None:
-    """Make training passes raise ModelError if each pass changes a buffer, as in spectral_norm.
+def refuse_changing(
+    chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str], allowed: Sequence[torch.Tensor]
+) -> None:
+    """Make training passes raise ModelError if each pass changes a buffer that is not `allowed` to change.
 
     Buffers that are created in the first pass and then stay unchanged, such as a table of positions, are allowed.
     `names`: as above.
     """
     before: list[tuple[torch.nn.Module, str, torch.Tensor, int]] = []
+    exempt = {*map(id, allowed)}
     # changed buffers, with their values after the last pass
     changed: dict[tuple[torch.nn.Module, str], torch.Tensor] = {}
 
@@ -48,7 +51,7 @@ def refuse_changing(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]
             (its, name, buffer, buffer._version)
             for its in (names if is_training else ())
             for name, buffer in its._buffers.items()
-            if buffer is not None
+            if buffer is not None and id(buffer) not in exempt
         ]
 
     def compare(*_: Any) -> None:
@@ -116,6 +119,27 @@ def refuse_mixing(chunk: ModuleChunk) -> None:
 
 def _first_samples(number: int, tensor: torch.Tensor) -> torch.Tensor:
     return tensor[:number].clone()
+
+
+def batch_norms(module: torch.nn.Module) -> Mapping[str, _NormBase]:
+    """The layers that, in training mode, use or keep statistics of a batch, by name."""
+    return {
+        name: layer
+        for name, layer in module.named_modules()
+        if isinstance(layer, _BatchNorm) or (isinstance(layer, _NormBase) and layer.track_running_stats)
+    }
+
+
+def refuse_statistics(norms: Mapping[str, _NormBase], how: str = "call its eval() after each train()") -> None:
+    """Raise ModelError if one of these `batch_norms` would compute statistics. `how`: to keep it in evaluation mode."""
+    for name, layer in norms.items():
+        if layer.training or layer.running_mean is None:
+            frozen = f", or keep it in evaluation mode: {how}"
+            raise ModelError(
+                f'the layer "{name}" ({type(layer).__name__}) normalises over the samples of a micro-batch, so a '
+                "pipeline would not give the result of one rank: use GroupNorm or LayerNorm instead"
+                f"{frozen * (layer.running_mean is not None)}"
+            )
 
 
 def set_mode(module: torch.nn.Module, *, training: bool) -> None:

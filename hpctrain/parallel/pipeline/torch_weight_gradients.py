@@ -66,11 +66,13 @@ class WeightGradients:
     Attributes:
         add_in_place: whether backward passes may add to existing gradients without autograd. To code that waits for a
             gradient, it may then seem complete too early: so this must be off in the last pass before it is used.
+        borrowed: parameters of other stages that the loss uses.
     """
 
     def __init__(self, model: torch.nn.Module, in_halves: bool = True) -> None:
         """`in_halves`: whether backward passes will be split in halves. Compiled layers are all in the first half."""
         self.add_in_place = False
+        self.borrowed: Sequence[torch.Tensor] = ()
         self._named = list(model.named_parameters())
         modules: Iterable[Any] = model.modules()
         self._layers = [
@@ -78,6 +80,10 @@ class WeightGradients:
         ]
         self._under_way: WeightHalf | None = None  # of the first half that is currently computed
         self._task = -1  # autograd's number for that pass
+        self.open()
+
+    def open(self) -> None:
+        """Replace the forward pass of the layers, at the start and after `close`."""
         for layer in self._layers:
             layer.forward = partial(self._forward, layer)
 
@@ -117,6 +123,7 @@ class WeightGradients:
                 'parallel.schedule="1f1b"'
             )
         parameters = [parameter for _, parameter in self._named if parameter.requires_grad]
+        parameters += self.borrowed
         half = self._under_way = WeightHalf()
         leaves = [inputs] if inputs is not None and inputs.requires_grad else []
         hook = result.register_hook(self._note_task)  # type: ignore[no-untyped-call]

@@ -73,7 +73,7 @@ class EngineBuilder:
             _check_rates(self.optimizer, self.training.dtype)
             stage.model.to(use_torch_device(self.device, self.world))
             leave_compiler_unloaded()
-            optimizer = build_torch_optimizer(self.optimizer, _trained(stage.model))
+            optimizer = build_torch_optimizer(self.optimizer, _trained(stage))
         else:
             optimizer = build_optimizer(self.optimizer, stage.model.named_parameters())
         set_lr_factors(optimizer, self.optimizer.lr_factors, [*stage.model.named_parameters()])
@@ -160,11 +160,11 @@ def _check_rates(settings: Optimizer, dtype: str) -> None:
             raise SettingsError(f"{name} is {number:g}, but must be at most {most:.2g} for {dtype} in torch")
 
 
-def _trained(model: Any) -> list[Any]:
-    """The parameters that require a gradient. Raises ModelError if there are none."""
-    parameters = [*model.parameters()]
+def _trained(stage: Stage) -> list[Any]:
+    """The parameters that require a gradient. Raises ModelError if a whole model has none; a stage may be frozen."""
+    parameters = [*stage.model.parameters()]
     trained = [its for its in parameters if its.requires_grad]
-    if not trained:
+    if not trained and (stage.model in stage.chunks.values() or not parameters):
         frozen = (
             f"its {len(parameters)} parameters are frozen (requires_grad=False)"
             if parameters

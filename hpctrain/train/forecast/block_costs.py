@@ -94,7 +94,7 @@ def _all_together(setup: TimingSetup, blocks: Blocks, num_samples: int) -> tuple
 
 def _one_by_one(setup: TimingSetup, blocks: Blocks, num_samples: int, splits_backward: bool) -> list[BlockCost]:
     batch = first_samples(setup.data, num_samples, blocks)
-    num_weights = blocks.num_weights
+    num_weights, num_frozen = blocks.num_weights, blocks.num_frozen
     costs: list[BlockCost] = []
     inputs = None
     for part in _parts(num_weights):
@@ -108,7 +108,7 @@ def _one_by_one(setup: TimingSetup, blocks: Blocks, num_samples: int, splits_bac
                 cost = block.cost(setup, num_weights[index], _SECONDS / len(num_weights))
                 if not any(num_weights[:index]):  # the gradient of its inputs is not needed
                     cost = replace(cost, exchanges=(cost.exchanges[0], ()))
-                costs.append(cost)
+                costs.append(replace(cost, frozen_bytes=num_frozen[index] * np.dtype(setup.training.dtype).itemsize))
                 inputs = block.outputs
             del engine, block
     return costs

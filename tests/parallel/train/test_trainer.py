@@ -309,6 +309,34 @@ def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, re
         np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
 
 
+def with_frozen_trunk(input_shape: tuple[int, ...], num_outputs: int) -> Any:
+    """Only the last layer is trained."""
+    from torch import nn
+
+    class FrozenNorm(nn.BatchNorm1d):
+        def train(self, mode: bool = True) -> Any:
+            return super().train(False)
+
+    trunk = [nn.Linear(int(np.prod(input_shape)), 8), FrozenNorm(8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 8)]
+    model = nn.Sequential(nn.Flatten(), *trunk).requires_grad_(False)
+    return model.append(nn.Linear(8, num_outputs))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_stages_may_be_frozen(world: World, repository: Path, tmp_path: Path) -> None:
+    job = ["model.engine=torch", "model.factory=test_trainer:with_frozen_trunk", "training.dtype=float64"]
+    job += ["training.max_steps=2", "training.clip_norm=0.5", "data.test_fraction=0.01"]
+    alone = replace(world, group=world.group.alone())
+    serial, _ = run(alone, repository, tmp_path, *job)
+    trainer, _ = run(world, repository, tmp_path, *job, f"parallel.pipeline={world.group.size}")
+    assert trainer.final == pytest.approx(serial.final, rel=1e-11)
+    expected = SavedState.of(alone.group, serial.synchronizer).values
+    found = SavedState.of(world.group, trainer.synchronizer).values
+    assert found.keys() == expected.keys()
+    for name, weights in found.items():
+        np.testing.assert_allclose(weights, expected[name], rtol=1e-9, atol=1e-12, err_msg=name)
+
+
 def of_images(num_outputs: int) -> Any:
     """A model for the digits. One convolution is so large that accumulation would compute its gradients itself."""
     from torch import nn

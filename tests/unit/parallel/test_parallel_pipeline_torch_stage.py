@@ -127,7 +127,7 @@ class Deciding(Centred):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         for layer in self.pipeline_blocks():
-            x = layer(x)
+            x = layer.forward(x)  # so stages call the blocks, and not this method
         return x if self.training else x.softmax(1)
 
     def pipeline_blocks(self) -> list[torch.nn.Module]:

@@ -231,7 +231,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def _gather_all(self) -> dict[int, torch.Tensor]:
         """One bucket goes to the device while the next one is received."""
         self.release()
-        whole = {}
+        whole: dict[int, torch.Tensor] = {}
+        if not self._weights:  # a frozen stage
+            return whole
         coming = self._gather(0)
         for number in range(len(self._weights)):
             on_host = coming.wait()

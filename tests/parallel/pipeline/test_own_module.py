@@ -1,0 +1,136 @@
+"""The user's module in a pipeline: what it does with the weights of other stages."""
+
+from __future__ import annotations
+
+import io
+from copy import deepcopy
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import hpctrain
+from hpctrain import Group, ModelError
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+X, Y = torch.randn(2, 8, 4, dtype=torch.double, generator=torch.Generator().manual_seed(0))
+
+
+class Saving(nn.Sequential):
+    def save(self) -> dict[str, torch.Tensor]:
+        return deepcopy(self.state_dict())
+
+
+class Listless(nn.Module):
+    def __init__(self, num_layers: int) -> None:
+        super().__init__()
+        self.stem = nn.Linear(4, 4)
+        self.layers = nn.ModuleList(nn.Linear(4, 4) for _ in range(num_layers))
+        self.double()
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.stem(x)
+        for layer in self.layers:
+            x = layer(x)
+        return x
+
+
+def squares(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return (outputs - targets).square().sum()
+
+
+def make(group: Group) -> tuple[Any, torch.optim.Optimizer]:
+    torch.manual_seed(0)
+    model = Saving(*(nn.Linear(4, 4) for _ in range(group.size))).double()
+    return model, torch.optim.SGD(model.parameters(), 0.01)
+
+
+def after_a_step(group: Group) -> tuple[Any, Any]:
+    """With a layer on each stage, and in one process."""
+    (model, optimizer), (serial, serial_optimizer) = make(group), make(group)
+    assert hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)[0] is model
+    hpctrain.forward_backward(model, squares, X, Y)
+    (squares(serial(X), Y) / len(X)).backward()
+    optimizer.step()
+    serial_optimizer.step()
+    return model, serial
+
+
+def test_weights_of_other_stages_have_a_shape_and_no_values(group: Group) -> None:
+    model, serial = after_a_step(group)
+    assert [p.shape for p in model.parameters()] == [p.shape for p in serial.parameters()]
+    other = model[group.rank - 1].weight
+    assert other.untyped_storage().nbytes() == other.itemsize
+    assert model.double().cpu()[group.rank - 1].weight is other
+    copy = serial[group.rank - 1].weight
+    for use in (
+        lambda: float(sum(p.norm() for p in model.parameters())),
+        lambda: sum(p.square().sum() for p in model.parameters()).sqrt(),
+        lambda: torch.stack([p.norm() for p in model.parameters()]).norm(),
+        lambda: (model[group.rank].weight * other).sum(),
+        lambda: copy.data.lerp_(other, 0.1),
+        lambda: setattr(copy, "data", 0.9 * copy.data + 0.1 * other.data),
+        lambda: setattr(copy, "data", 0.9 * copy + 0.1 * other),
+        lambda: other.detach().cpu().numpy(),
+        lambda: f"{other.max():.2f}",
+        lambda: model.state_dict()[f"{(group.rank - 1) % group.size}.weight"],
+        lambda: torch.save(model, io.BytesIO()),
+        lambda: deepcopy(model)(X),
+        model.save,
+    ):
+        with pytest.raises(ModelError, match=r"hpctrain\.consensus"):
+            use()
+    hpctrain.close(model)
+
+
+def test_each_stage_saves_and_loads_its_own(group: Group) -> None:
+    model, serial = after_a_step(group)
+    file = io.BytesIO()
+    torch.save(model.state_dict(), file)
+    saved = [torch.load(io.BytesIO(data)) for data in group.comm.gather_objects(file.getvalue())]
+    torch.testing.assert_close({name: x for stage in saved for name, x in stage.items()}, serial.state_dict())
+    assert sum(map(len, saved)) == len(serial.state_dict())
+    model.load_state_dict(saved[group.rank])
+    with pytest.raises(ModelError, match="like that of another stage"):
+        model.load_state_dict(saved[group.rank - 1])
+    hpctrain.close(model)
+
+
+@pytest.mark.parametrize("rank0_only", [False, True])
+def test_consensus_gives_the_whole_model_for_a_while(group: Group, rank0_only: bool) -> None:
+    model, serial = after_a_step(group)
+    with hpctrain.consensus(model, rank0_only=rank0_only):
+        if rank0_only and group.rank:
+            assert len(model.state_dict()) == 2
+        else:
+            torch.testing.assert_close(model.save(), serial.state_dict())
+            torch.testing.assert_close(model(X), serial(X))
+    assert len(model.state_dict()) == 2
+    hpctrain.close(model)
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "zb_v"])
+def test_hooks_see_each_sample_once(group: Group, schedule: str) -> None:
+    """Every chunk runs `forward`, and with zb_v the last one is on the stage of the first."""
+    model, seen = Listless(2 * group.size), list[float]()
+    optimizer = torch.optim.SGD(model.parameters())
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size, schedule=schedule, example_inputs=(X[:2],))
+    model.stem.register_forward_hook(lambda _, __, outputs: seen.extend(outputs[:, 0].tolist()))
+    hpctrain.forward_backward(model, squares, X, Y)
+    assert len(seen) == (0 if group.rank else len(X))
+    hpctrain.close(model)
+
+
+@pytest.mark.slow
+def test_blocks_are_compiled_if_the_model_is(group: Group) -> None:
+    model, graphs = Listless(group.size), []
+    torch.compiler.reset()
+    model.compile(backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    optimizer = torch.optim.SGD(model.parameters())
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size, example_inputs=(X[:2],))
+    assert not graphs
+    hpctrain.forward_backward(model, squares, X, Y)
+    assert graphs
+    hpctrain.close(model)
