@@ -60,11 +60,10 @@ def distribute(
             module it may be a list of all optimizers that will make steps, for different parameters or the same ones.
         strategy: a value of the setting `parallel.strategy`; "auto": all_reduce; or a `Plan`.
         group: the ranks; default: those of `hpctrain.init()`.
-        read_gradients: False: the loop does not use `p.grad` between `backward()` and `step()`. Gradients are then
-            averaged once for all backward passes of a step (`accumulate_batches`), and only where they are needed.
-            The loop must call `zero_grad()` for every step.
-        clip_norm: largest norm of the averaged gradient over all parameters; 0: no clipping. Needed to clip with
-            `read_gradients=False`.
+        read_gradients: False: gradients are averaged once for all backward passes of a step (`accumulate_batches`), and
+            only where they are needed. `p.grad` of a torch module still computes like the whole mean, but all ranks
+            must use it alike; see docs/howto/gradients.md. Stages, shards of gradients and fp16_mixed imply it.
+        clip_norm: largest norm of the averaged gradient over all parameters; 0: no clipping.
         placements: with `tensor=2` or more, how the layers of a torch module are divided among ranks, by their names:
             `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`; see docs/howto/tensor.md. Default: as
             the model defines them, by a method `tensor_placements()` or the `tp_plan` of transformers. Gradients
@@ -84,8 +83,8 @@ def distribute(
     If a parameter has no gradient on some ranks, these count as zero in the mean. If it has none on any rank, it is not
     updated. A warning names such parameters once.
 
-    Several optimizers may step in turn or one after the other. With `read_gradients=False`, and if each rank has its
-    own weights, each must make one step per average, also on a rank without samples.
+    Several optimizers may step in turn or one after the other. If each rank has its own weights, each must make one
+    step per average, also on a rank without samples.
 
     Returns the same model and the same optimizer. All ranks must call this, and must call `step()` the same number of
     times, unless the loop runs in `hpctrain.uneven`.
