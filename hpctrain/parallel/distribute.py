@@ -243,9 +243,9 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None
 def gradient_norm(model: Any) -> float:
     """The Euclidean norm of the gradient of a whole distributed model, on any mesh, before `clip_norm` is applied.
 
-    After `backward()` or `forward_backward` it is that of the gradients as they are, and all ranks must call it. After
-    `optimizer.step()` it is that of the gradients that the step got, and a single rank may call it. Call it before
-    `zero_grad(set_to_none=False)`. If each rank has its own weights (gossip, local_sgd), it has its own norm.
+    After `backward()` or `forward_backward` it is that of the gradients as they are; after `optimizer.step()` that of
+    the gradients that the step got. All ranks must call it, except after a step with `clip_norm`. If each rank has its
+    own weights (gossip, local_sgd), it has its own norm.
 
     Raises ModelError for a model that is not distributed.
     """

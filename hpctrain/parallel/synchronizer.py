@@ -106,6 +106,7 @@ class Synchronizer:
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
         self._loop_gradients: LoopGradients | None = None
         self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
+        self._serves_loop = False
         self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._notes: Notes | None = None  # notes received with averages that the model does not have yet
         self._tensor = TensorGradients(plan.axes[plan.parts_axis], trainable, plan.parts, plan.parts_axis)
@@ -166,6 +167,7 @@ class Synchronizer:
 
     def serve_loop(self, model: Any) -> None:
         """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
+        self._serves_loop = True
         self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
 
     def before_batch(self) -> None:
@@ -451,58 +453,67 @@ class Synchronizer:
     def _counted(self, gradients: Sequence[Any]) -> Sequence[Any]:
         return self._tied.counted(gradients, self._tensor.counted_elsewhere)
 
-    @property
-    def _computes_norm(self) -> bool:
-        """Whether each step does. If ranks have parts of the gradients, one alone could not do so afterwards."""
-        are_parts = self._loop_gradients is not None and not self.plan.weight_sync.has_optimizer_state
-        return bool(self._clip_norm or self.plan.precision.scales or are_parts)
-
     def _rescale(self, gradients: Sequence[Any], optimizer: Any) -> bool:
         """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks."""
         precision = self.plan.precision
         left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
         left_scale = 1.0 if left is None else float(left)
-        if not self._computes_norm:
-            if self._read_gradients and self._has_unused_means:
-                # Later the norm is computed on demand, unless the optimizer is known to overwrite gradients.
-                overwrites = left is not None or getattr(optimizer, "defaults", {}).get("nesterov")
-                self.gradient_norm = norm_of_whole(self._buffers) / left_scale if overwrites else math.nan
-                self._num_changes = None if overwrites else self._trainable.num_gradient_changes()
+        if not (self._clip_norm or precision.scales):
+            if self._serves_loop and self._has_unused_means:
+                self._prepare_norm(optimizer, left_scale, is_scaled=left is not None)
             return True
         norm = scale_down(self.plan, gradients, self._counted(gradients), self._clip_norm, left_scale)
         if self._has_unused_means:  # a further optimizer gets clipped gradients
-            self.gradient_norm = norm
+            self.gradient_norm, self._num_changes = norm, None
         if self._read_gradients and self._clip_norm:
             clip_the_rest(self._buffers, self._trainable.owned, gradients, norm, self._clip_norm)
         if precision.scales:
             self.plan.gradient_sync.rescale(precision.update(math.isfinite(norm)))
         return math.isfinite(norm) or not precision.scales
 
+    def _prepare_norm(self, optimizer: Any, left_scale: float, *, is_scaled: bool) -> None:
+        """A loop may ask for the norm after the step: compute it now only if the gradients will be gone. All ranks."""
+        is_overwritten = is_scaled or getattr(optimizer, "defaults", {}).get("nesterov")
+        are_copies = self.plan.precision.sixteen_bits and not self._read_gradients
+        if (is_overwritten or are_copies) and self._has_means:
+            self.gradient_norm, self._num_changes = self._norm_of(self._gradients) / left_scale, None
+        else:
+            self.gradient_norm, self._num_changes = math.nan, self._trainable.num_gradient_changes()
+
+    @property
+    def _has_means(self) -> bool:
+        """Whether these ranks have the mean gradient, and not only parameter servers."""
+        return self._read_gradients or not self.plan.weight_sync.has_optimizer_state
+
+    def _norm_of(self, means: Sequence[Any]) -> float:
+        """Of the whole model. All ranks, unless each has whole gradients."""
+        return norm_of_whole(self._buffers) if self._read_gradients else gradient_norm(self.plan, self._counted(means))
+
     def current_gradient_norm(self) -> float:
         """See `hpctrain.gradient_norm`."""
-        plan = self.plan
         is_after_step = not self._passes and not self._has_unused_means
-        if is_after_step and self._computes_norm:
+        if is_after_step and self._num_changes is None:
             return self.gradient_norm if self.num_steps else 0.0
-        if self._read_gradients:
-            if not is_after_step:
-                self._trainable.take_changes()
-            elif self._num_changes is None:
-                return self.gradient_norm if self.num_steps else 0.0
-            elif self._num_changes != self._trainable.num_gradient_changes():
+        if not self._has_means:
+            raise ModelError(
+                "with parameter servers and read_gradients=False, gradient_norm() is only known after step(), and if "
+                'gradients are clipped: use distribute(..., clip_norm=float("inf")), or omit read_gradients=False'
+            )
+        action = "calls gradient_norm()"
+        if is_after_step:
+            if self._loop_gradients:
+                self._loop_gradients.meet(action)
+            if self._num_changes != self._trainable.num_gradient_changes():
                 raise ModelError(
                     "gradient_norm() was called after the step, but the optimizer or zero_grad(set_to_none=False) has "
                     'overwritten its gradients: call it before step(), or use distribute(..., clip_norm=float("inf"))'
                 )
-            return norm_of_whole(self._buffers) / plan.precision.loss_scale
-        if plan.weight_sync.has_optimizer_state or is_after_step:
-            raise ModelError(
-                "with these settings gradient_norm() is only known after step(), and if gradients are clipped: use "
-                'distribute(..., clip_norm=float("inf")), or omit read_gradients=False'
-            )
-        if self._loop_gradients:
-            self._loop_gradients.means("calls gradient_norm()", lambda: bool(self._to_step))
-        return gradient_norm(plan, self._counted(self.means())) / plan.precision.loss_scale
+            return self._norm_of(self._trainable.owned_buffers())
+        if self._read_gradients:
+            self._trainable.take_changes()
+        elif self._loop_gradients:
+            self._loop_gradients.means(action, lambda: bool(self._to_step))
+        return self._norm_of(() if self._read_gradients else self.means()) / self.plan.precision.loss_scale
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:

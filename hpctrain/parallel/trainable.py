@@ -62,6 +62,9 @@ class LoopGradients(Protocol):
     def end_pass(self) -> None:
         """A backward pass has ended on this rank."""
 
+    def meet(self, action: str) -> object:
+        """Raise ModelError unless all ranks have come for this action."""
+
     def before_batch(self) -> None:
         """Average the gradients of earlier passes, because `forward_backward` makes all passes of the schedule."""
 

@@ -174,7 +174,7 @@ class TypedGradients:
 
     def _agree(self, action: str) -> bool:
         """Whether some stage has gradients to average; if none has, all ranks must have come for this action."""
-        own, has_passes = fingerprint("gradients", *action.encode()), self._in_stages and self._synchronizer.has_passes
+        own, has_passes = fingerprint(action), self._in_stages and self._synchronizer.has_passes
         try:
             largest, inverted, any_passes = self._ranks.all_reduce(np.array([own, ~own, has_passes]), Op.MAX).tolist()
         except DifferentCallsError:

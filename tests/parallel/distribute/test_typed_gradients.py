@@ -272,7 +272,7 @@ def test_the_norm_is_that_before_clipping_and_changes_nothing(
                 norm = loop.norm() if asks else None
                 loop.optimizer.step()
                 loop.optimizer.zero_grad()
-                if asks and group.rank == 0:
+                if asks and (group.rank == 0 or "clip_norm" not in settings):
                     assert loop.norm() == pytest.approx(norm, rel=1e-6)
                     assert step > 1 or norm == pytest.approx(
                         serial.norm(), rel=0.02 if "precision" in settings else 1e-5
