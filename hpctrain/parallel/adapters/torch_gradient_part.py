@@ -193,8 +193,7 @@ class GradientPart(TensorPart):
             return super().describe(func, args, kwargs)
         if name == "dtype":
             return self._dtype
-        # torch.compile notes the storage of the gradient of each weight that it meets, but does not read it.
-        if name == "data_ptr" or (name == "untyped_storage" and CompileContext.try_get() is None):
+        if name in ("data_ptr", "untyped_storage"):
             self.refuse(name)
         if name.startswith("is_") and name not in ("is_contiguous", "is_floating_point", "is_complex"):
             return super().describe(func, args, kwargs)

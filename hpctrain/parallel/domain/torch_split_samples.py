@@ -11,7 +11,7 @@ its rows to the rank that has the same ones in the next stage.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, count, pairwise
@@ -25,6 +25,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import DomainPart, slabs
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
+from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
@@ -114,6 +115,7 @@ class SplitSamples:
         self.chunks: Mapping[int, Callable[[Any], Any]] = {0: self.compute}
         like = layers.like_functions if layers else {}
         self._handlers = {**HANDLERS, **{own: HANDLERS[of_torch] for own, of_torch in like.items()}}
+        self._encoders = encoders_among(model.modules())
         self._may_call = False
         self._hook: Any = None
 
@@ -146,7 +148,10 @@ class SplitSamples:
 
     def _with_hooks(self, mode: RowsMode, forward: Callable[[], Any]) -> Any:
         """In the user's own loop, hooks get whole images."""
-        return compute_hooked(self.model, self._groups[0], mode, forward) if self._hook else forward()
+        with ExitStack() as hooks:
+            for encoder in self._encoders:
+                hooks.enter_context(zero_padding(encoder))
+            return compute_hooked(self.model, self._groups[0], mode, forward) if self._hook else forward()
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""

@@ -23,6 +23,7 @@ from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_autograd import eager
+from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.in_step import require_in_step
 from hpctrain.parallel.tensor.placements import (
@@ -361,6 +362,7 @@ class PlacedLayers:
             has_parts = any(placed.startswith(f"{name}.") for placed in self.placements)
             if has_parts and isinstance(layer, torch.nn.TransformerEncoderLayer):
                 self._undo.append(_compute_padded(layer))
+        self._undo += [zero_padding(encoder).remove for encoder in encoders_among(self._layers.values())]
         for name, cuts in self._dropouts.items():
             calls = DropoutCalls(cuts)
             self._undo.append(split_dropout(self._layers[name], calls, self.axis))

@@ -16,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 from habits.habit import habit
+from habits.habits_derivatives import ForceBlock
 from habits.meshes import everywhere, with_calls, without_domain
 from habits.networks import (
     PLACEMENTS,
@@ -107,7 +108,7 @@ class Heat(nn.Module):
 
     def forward(self, x):
         with torch.enable_grad():
-            x, scale = x.detach().requires_grad_(), torch.ones(3, requires_grad=True)
+            x, scale = x.detach().requires_grad_(), x.new_ones(3, requires_grad=True)
             u = self.net(x * scale)[..., 0]
             first, of_scale = grad(u.sum(), (x, scale), create_graph=True)
             (second,) = grad(first[..., 1], x, torch.ones_like(u), create_graph=True)
@@ -372,3 +373,34 @@ def compile_with_gradients(model, optimizer, loop):
     with torch.no_grad():
         loop.backward(squares, *loop.batch())
     loop.train(1)
+
+
+class KeepsPadding(Encodes):
+    def __init__(self, width):
+        super().__init__(width)
+        self.encoder.norm = nn.LayerNorm(width)
+        nn.init.normal_(self.encoder.norm.bias)
+
+    def forward(self, x):
+        return self.encoder(x, src_key_padding_mask=torch.arange(x.shape[1]) >= 2 + (x[:, :1, 0] > 0))
+
+
+@habit(model=partial(sequential, block=KeepsPadding), placements=OF_ENCODER, works=everywhere)
+def padding_in_the_fast_path(model, optimizer, loop):
+    """Use the outputs of a `TransformerEncoder` for padding, which torch sets to 0 in evaluation."""
+    model.eval()
+    with torch.no_grad():
+        loop.backward(squares, *loop.batch())
+
+
+in_16_bits = partial(habit, settings={"precision": "bf16_mixed"}, works=everywhere)
+
+
+@in_16_bits(model=partial(sequential, block=Decodes), placements=OF_ENCODER)
+@in_16_bits("lora_in_16_bits", model=with_lora, placements=None)
+@in_16_bits("slope_in_16_bits", model=partial(sequential, block=Steers))
+@in_16_bits("force_in_16_bits", model=partial(sequential, block=ForceBlock))
+@in_16_bits("computed_weights_in_16_bits", model=with_hooks, data=images)
+def attention_in_16_bits(model, optimizer, loop):
+    """Derivatives, attention, computed weights and adapters with `bf16_mixed`."""
+    loop.train()
