@@ -3,8 +3,8 @@
 The GPT of 10.9 M weights with 8 texts of 128 tokens, and a perceptron of 25 M with 128 samples, trained by SGD with
 momentum: one process with one thread (serial), one with as many threads as there are ranks (threads), ranks of one
 thread each that share out the layers by torch's DTensor over Gloo (dtensor) and by hpctrain's parallel.tensor
-(hpctrain), cut alike. On one node, and on as many hosts, made of network namespaces, with links of 1 Gbit/s or 100
-Mbit/s.
+(hpctrain) and distribute() in an ordinary loop (own_loop), cut alike. On one node, and on as many hosts, made of
+network namespaces, with links of 1 Gbit/s or 100 Mbit/s.
 
 Milliseconds of one step on the slowest rank, after one that is not counted. Contenders take turns in the same
 processes, and ratios are taken inside a turn. All have the same loss in the end to 1e-5: the run fails otherwise. With
@@ -29,7 +29,7 @@ from benchmarks.harness.result import Report, publish
 from benchmarks.harness.samples import Sample, read_samples
 
 MODELS = ("gpt", "mlp")
-COMPETING = ("threads", "dtensor", "hpctrain")
+COMPETING = ("threads", "dtensor", "hpctrain", "own_loop")
 CONTENDERS = ("serial", *COMPETING)
 COMPARISONS = {
     f"times {base}": {name: [base] for name in COMPETING if name != base} for base in ("serial", "threads", "dtensor")

@@ -78,10 +78,7 @@ def dtensor(model: str) -> Step:
     from torch.distributed.tensor import Replicate
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-    comm, module = MPI.COMM_WORLD, blocks_of(model).build().model
-    linear = {name: layer for name, layer in module.named_modules() if isinstance(layer, torch.nn.Linear)}
-    for layer in linear.values():
-        layer.__class__ = torch.nn.Linear  # hpctrain's own, which jobs have, takes no DTensor
+    comm, (module, linear) = MPI.COMM_WORLD, _of_torch_layers(model)
     plan: dict[str, Any] = {
         name: RowwiseParallel() if number % 2 else ColwiseParallel() for number, name in enumerate(linear)
     }
@@ -95,6 +92,39 @@ def dtensor(model: str) -> Step:
             layer.heads //= comm.size
             layer.kv_heads //= comm.size
     return _loop(model, parallelize_module(module, init_device_mesh("cpu", (comm.size,)), plan))
+
+
+def own_loop(model: str) -> Step:
+    """The same cuts by `distribute`, whose weights and activations look whole to the loop."""
+    module, linear = _of_torch_layers(model)
+    placements: dict[str, Any] = {
+        name: hpctrain.row() if number % 2 else hpctrain.column(3 if name.endswith("qkv") else 1)
+        for number, name in enumerate(linear)
+    }
+    if len(linear) % 2:
+        placements[[*linear][-1]] = hpctrain.column(gather=True)
+    for name, _ in module.named_modules():
+        if name.endswith("attention"):
+            placements[name] = hpctrain.divided("heads", "kv_heads")
+    optimizer, example = sgd(module.parameters()), torch.from_numpy(batch_of(model)[0][:2])
+    hpctrain.distribute(
+        module,
+        optimizer,
+        tensor=MPI.COMM_WORLD.size,
+        order=["tensor"],
+        placements=placements,
+        example_inputs=(example,),
+    )
+    return _loop(model, module, optimizer)
+
+
+def _of_torch_layers(model: str) -> tuple[Any, dict[str, torch.nn.Module]]:
+    """The module, and its linear layers by name: torch's own, since those of jobs take no DTensor."""
+    module = blocks_of(model).build().model
+    linear = {name: layer for name, layer in module.named_modules() if isinstance(layer, torch.nn.Linear)}
+    for layer in linear.values():
+        layer.__class__ = torch.nn.Linear
+    return module, dict(linear)
 
 
 def ours(model: str) -> Step:
@@ -114,9 +144,9 @@ def ours(model: str) -> Step:
     return lambda: train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"]
 
 
-def _loop(model: str, module: torch.nn.Module) -> Step:
+def _loop(model: str, module: torch.nn.Module, given: torch.optim.Optimizer | None = None) -> Step:
     inputs, targets = map(torch.from_numpy, batch_of(model))
-    optimizer = sgd(module.parameters())
+    optimizer = given or sgd(module.parameters())
 
     def step() -> float:
         optimizer.zero_grad()
@@ -133,6 +163,7 @@ CONTENDERS: Mapping[str, Callable[[str], Step]] = {
     "threads": alone,
     "dtensor": dtensor,
     "hpctrain": ours,
+    "own_loop": own_loop,
 }
 
 
