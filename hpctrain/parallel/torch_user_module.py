@@ -112,7 +112,8 @@ class UserModule:
             if world and world.rank:
                 return None
             with standing_in(self._module):
-                return check(self._module, self._placements or {}, self._inputs, self._axes.tensor.size)
+                placements, in_loop = self._placements or {}, isinstance(self, LoopModule)
+                return check(self._module, placements, self._inputs, self._axes.tensor.size, in_loop=in_loop)
         finally:
             if world:
                 world.comm.idle_barrier()
@@ -305,6 +306,8 @@ class LoopModule(UserModule):
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
         if self.stage:
             self.stage.take_over()
+        if self._layers:
+            self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
         if self._samples:
             self._samples.take_over()
         return self._samples or self._layers

@@ -104,7 +104,7 @@ def test_ranks_that_share_out_layers_have_parts_of_the_same_weights(group: Group
         hpctrain.distribute(model, optimizer, placements={"0": hpctrain.column()}, **options)
     assert model[0].weight.is_meta
     hpctrain.distribute(model, optimizer, placements=placements, **options)
-    assert model[0].weight.shape[0] in (40 // size, 40 // size + 1)
+    assert len(unmarked(model[0].weight)) in (40 // size, 40 // size + 1)
     with hpctrain.consensus(model):
         torch.testing.assert_close(model.state_dict(), begun, rtol=0, atol=0)
 

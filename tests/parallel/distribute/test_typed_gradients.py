@@ -291,7 +291,7 @@ def test_a_norm_on_one_rank_alone_is_refused_on_all(group: Group, mesh: str) -> 
 
     with loop_on(group, mesh) as loop:
         loop.backward(1)
-        with pytest.raises(hpctrain.ModelError, match=r"another rank does something else.* hpctrain.gradient_norm"):
+        with pytest.raises(hpctrain.ModelError, match=r"does something else.*gradient_norm|in optimizer.step.* is not"):
             log_and_step(loop)
         with pytest.raises(hpctrain.ModelError, match=r'gradient of "first.weight", .* use p.grad.clone\(\)'):
             loop.model.first.weight.grad.data_ptr()

@@ -24,6 +24,7 @@ from hpctrain.nn.dropout import key_dropout
 from hpctrain.nn.loss import cross_entropy as nn_cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
+from hpctrain.parallel.torch_part import unmarked
 
 HEADS, HEAD, TOKENS, CONTEXT = 12, 2, 11, 5
 WIDTH = HEADS * HEAD
@@ -154,7 +155,8 @@ def test_an_ordinary_loop_trains_as_in_one_process(group: Group, multi_query: bo
             example_inputs=(samples(9)[0][:2],),
             **settings,
         )
-        assert model.blocks[0].expansion.weight.shape == (3 * WIDTH // size, WIDTH)
+        assert model.blocks[0].expansion.weight.shape == (3 * WIDTH, WIDTH)
+        assert unmarked(model.blocks[0].expansion.weight).shape == (3 * WIDTH // size, WIDTH)
         np.testing.assert_allclose([*first, *train(model, optimizer, range(1, 3))], expected, rtol=1e-12)
         with hpctrain.consensus(model):
             for name, its in model.state_dict().items():
