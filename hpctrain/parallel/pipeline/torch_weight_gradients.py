@@ -113,20 +113,17 @@ class WeightGradients:
         Returns:
             The second half of the pass.
 
-        Raises ModelError if parameters have hooks, which would see incomplete gradients, and for activations that
-        reentrant checkpoints compute again, which would add gradients too early.
+        Raises ModelError for activations that reentrant checkpoints compute again, which would add gradients too early.
         """
-        if hooked := [name for name, parameter in self._named if parameter._backward_hooks]:
-            raise ModelError(
-                f"{hooked[0]} has a hook (register_hook), which would get its gradient in two parts, because this "
-                "schedule splits the backward pass: use register_post_accumulate_grad_hook, or "
-                'parallel.schedule="1f1b"'
-            )
         parameters = [parameter for _, parameter in self._named if parameter.requires_grad]
         parameters += self.borrowed
         half = self._under_way = WeightHalf()
         leaves = [inputs] if inputs is not None and inputs.requires_grad else []
         hook = result.register_hook(self._note_task)  # type: ignore[no-untyped-call]
+        # Hooks of parameters get the whole gradient, in the second half.
+        hooked = [(hooks, dict(hooks)) for parameter in parameters if (hooks := parameter._backward_hooks)]
+        for hooks, _ in hooked:
+            hooks.clear()
         try:
             found = torch.autograd.grad(result, [*parameters, *leaves], allow_unused=True)
         except RuntimeError as error:
@@ -139,6 +136,8 @@ class WeightGradients:
         finally:
             self._under_way, self._task = None, -1
             hook.remove()
+            for hooks, registered in hooked:
+                hooks.update(registered)
         half.made.extend((p, unmarked(g)) for p, g in zip(parameters, found, strict=False) if g is not None)
         for leaf in leaves:
             leaf.grad = found[-1]

@@ -314,7 +314,7 @@ def normalise(parameter: torch.Tensor) -> None:
 
 @pytest.mark.many_cases
 @pytest.mark.filterwarnings("ignore:no gradient of")
-@pytest.mark.parametrize("mesh", ["replicas", "accumulating", "shard=parameters", "tensor", "stages"])
+@pytest.mark.parametrize("mesh", ["replicas", "accumulating", "shard=parameters", "tensor", "stages", "stages, shards"])
 def test_hooks_of_parameters_may_be_linear(group: Group, mesh: str) -> None:
     def with_hooks(loop: Loop) -> list[torch.Tensor]:
         loop.model.entry.bias.register_hook(masked)

@@ -214,11 +214,17 @@ def test_what_would_see_half_a_gradient_is_refused() -> None:
     split, x = WeightGradients(model), torch.ones(2, 3, requires_grad=True)
     with pytest.raises(ModelError, match="use_reentrant=False"):
         split.backward_input(checkpoint(model, x, use_reentrant=True).sum(), x)
-    handle = model[1].weight.register_hook(lambda gradient: gradient * 2)
-    with pytest.raises(ModelError, match=r"1\.weight has a hook \(register_hook\)"):
-        split.backward_input(model(x).sum(), x)
-    handle.remove()
-    split.backward_input(model(x).sum(), x).backward()
+
+
+def test_hooks_of_parameters_get_their_gradient_once() -> None:
+    model, x, seen = nn.Sequential(nn.LayerNorm(3), nn.Linear(3, 3)), torch.randn(2, 3, requires_grad=True), []
+    expected = torch.autograd.grad(model(x).square().sum(), [*model.parameters()])
+    split = WeightGradients(model)
+    for parameter in model.parameters():
+        parameter.register_hook(lambda gradient: seen.append(gradient) or gradient * 2)
+    split.backward_input(model(x).square().sum(), x).backward()
+    torch.testing.assert_close([parameter.grad / 2 for parameter in model.parameters()], [*expected])
+    assert len(seen) == len(expected)
 
 
 class Squashing(nn.Sequential):
