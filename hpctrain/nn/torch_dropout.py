@@ -5,12 +5,20 @@ Imported only if torch is used.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
 
 from hpctrain.arrays.keyed_random import keep_mask, name_key, uniform
+from hpctrain.nn.torch_autograd import eager
+
+KeyOfCall = Callable[[object], Sequence[int] | None]
+"""Returns the key of the next call of this layer, if it has one."""
+
+
+def _in_order(elements: torch.Tensor) -> torch.Tensor:
+    return elements
 
 
 class KeyedDropout(torch.nn.Dropout):
@@ -18,7 +26,7 @@ class KeyedDropout(torch.nn.Dropout):
 
     Samples are on the first axis. Without keys (a model used on its own), and if the length of the first axis differs
     from the number of keyed samples (sequence-first layers), it is torch's own dropout. A layer that is called twice in
-    one forward pass drops the same elements twice.
+    one forward pass drops the same elements twice, unless it gets its keys by `follow`.
 
     Args:
         p: fraction of the activations set to 0 in training.
@@ -27,23 +35,33 @@ class KeyedDropout(torch.nn.Dropout):
         number: see `hpctrain.nn.dropout`.
     """
 
+    _number: Callable[[torch.Tensor], torch.Tensor]
+    _epoch = 0
+    _ids: torch.Tensor | None = None
+    _key_of_call: KeyOfCall | None = None
+
     def __init__(
         self,
         p: float,
         *,
         seed: int,
         name: str,
-        number: Callable[[torch.Tensor], torch.Tensor] = lambda elements: elements,
+        number: Callable[[torch.Tensor], torch.Tensor] = _in_order,
     ) -> None:
         super().__init__(p)
         self._number = number
         self._keys = (seed, name_key(name))
-        self._epoch = 0
-        self._ids: torch.Tensor | None = None
 
     def key(self, epoch: int, ids: torch.Tensor) -> None:
         """Set the next samples, `ids` being (n,) int64; see `key_dropout`."""
-        self._epoch, self._ids = epoch, ids
+        vars(self).update(_epoch=epoch, _ids=ids, _key_of_call=None)
+
+    def follow(self, ids: torch.Tensor | None, key_of_call: KeyOfCall | None) -> None:
+        """Like `key`, with a key for each call instead of the epoch. None: be torch's own dropout again."""
+        vars(self).update(_ids=ids, _key_of_call=key_of_call)
+
+    def _keys_of_call(self) -> Sequence[int]:
+        return *self._keys, *((self._key_of_call and self._key_of_call(self)) or (self._epoch,))
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Any shape (n, ...) and floating-point dtype; the output has the same."""
@@ -56,12 +74,13 @@ class KeyedDropout(torch.nn.Dropout):
     def _is_keyed(self, input: torch.Tensor) -> bool:
         return self._ids is not None and input.dim() > 0 and len(self._ids) == len(input)
 
+    @eager
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
         """0 with probability p, else 1, for each element of the input."""
         assert self._ids is not None
         self._ids = self._ids.to(input.device)
         elements = self._number(torch.arange(input[:1].numel() if len(input) else 0, device=input.device))
-        kept: torch.Tensor = keep_mask(self._ids, elements, self.p, *self._keys, self._epoch)
+        kept: torch.Tensor = keep_mask(self._ids, elements, self.p, *self._keys_of_call())
         return kept.reshape(input.shape).to(input.dtype)
 
 
@@ -87,7 +106,7 @@ class Noise(KeyedDropout):
         """From (n, features) to (n, size + features)."""
         if self._ids is not None and self._is_keyed(input):
             elements = torch.arange(self._size, device=input.device)
-            drawn = uniform(self._ids.to(input.device), elements, *self._keys, self._epoch)
+            drawn = uniform(self._ids.to(input.device), elements, *self._keys_of_call())
         else:
             drawn = torch.rand(len(input), self._size, device=input.device)
         return torch.cat([drawn.to(input.dtype) * 2 - 1, input], 1)
@@ -107,6 +126,21 @@ def key_dropout(model: torch.nn.Module, epoch: int, ids: np.ndarray | torch.Tens
     for module in model.modules():
         if isinstance(module, KeyedDropout):
             module.key(epoch, ids_tensor)
+
+
+def unkey_dropout(model: torch.nn.Module) -> None:
+    """Undo `key_dropout`: the layers use torch's random numbers."""
+    for module in model.modules():
+        if isinstance(module, KeyedDropout):
+            module.follow(None, None)
+
+
+def convert_dropout(model: torch.nn.Module, seed: int) -> None:
+    """Like `replace_dropout`, for keys from `follow`. Each layer stays the same object: only its class changes."""
+    for module in model.modules():
+        if type(module) is torch.nn.Dropout:
+            module.__class__ = KeyedDropout
+            vars(module).update(_number=_in_order, _keys=(seed, 0))
 
 
 def replace_dropout(model: torch.nn.Module, seed: int) -> None:

@@ -20,6 +20,7 @@ from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+from hpctrain.parallel.pipeline.torch_keyed_draws import use_up_key
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
@@ -55,7 +56,7 @@ def forward_backward(
         loss_fn: returns the loss of each sample, (n,), or their sum, e.g. `partial(cross_entropy, reduction="sum")`.
             It gets each sample once, on the last stage, and there on every rank that has a part of the layers. If it
             computes the loss with Python numbers that may depend on the samples, the check that it is a sum may need
-            further calls; see docs/howto/own_loop.md.
+            further calls; see docs/howto/forward_backward.md.
         inputs: (n, ...), the part of this replica, the same on all its stages; see `replica`. If the batch is divided
             as shown there, dropout in stages is the same on every mesh. For a model with several arguments, pass a
             tuple, or a dict by their names.
@@ -113,6 +114,7 @@ def _compute(
     chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
     user_loss = chunks.loss_fn
     assert isinstance(user_loss, UserLoss)
+    assert isinstance(chunks, LoopChunks)
     step = StepPasses(chunks, plan, batch, None if is_loss or in_stages else 1, divisor=divisor)
     plan.messages.begin(kind)
     failure: Exception | None = None
@@ -129,9 +131,11 @@ def _compute(
             raise
         step.cancel()
         failure = error
-    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal)])
+    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal), chunks.has_drawn()])
     total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
-    loss, num_refusals = total.tolist()
+    loss, num_refusals, num_drawn = total.tolist()
+    if num_drawn:
+        use_up_key()
     if num_refusals:
         if trains:
             synchronizer.drop_step()
@@ -170,15 +174,14 @@ def _agree_on_batch(
     others = (length for length in chain(*lengths) if length != num_samples)
     num_targets = next(others, num_samples if lengths[1] else 0)
     kind = _agree(plan, num_samples, num_targets, _kind(inputs))
-    global_size, divisor = global_sums(plan, num_samples, weights)
+    global_size, divisor, key = global_sums(plan, num_samples, weights)
     if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         synchronizer.layers.agree(inputs, targets)
     if synchronizer.stage and synchronizer.stage.needs_inputs:
         check_same_samples(plan.axes["pipeline"], checksum(inputs))
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
-    epoch = synchronizer.num_steps  # every step has the same ids, and needs other masks of dropout
-    return Batch(inputs, targets, ids, global_size, epoch, 0, is_array=is_tensor), kind, divisor
+    return Batch(inputs, targets, ids, global_size, key, 0, is_array=is_tensor), kind, divisor
 
 
 def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunks:

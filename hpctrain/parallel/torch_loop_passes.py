@@ -1,19 +1,68 @@
-"""The passes of `forward_backward`: `TorchChunks` with the loss function of a user's own loop."""
+"""The passes of `forward_backward`: `TorchChunks` with the loss function and the random numbers of a user's loop."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
 
 import torch
 
+from hpctrain.data.batch import Batch
+from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 
 class LoopChunks(TorchChunks):
-    """Implements `Chunks`."""
+    """Implements `Chunks`. In stages, the `epoch` of a batch is the key of its random numbers."""
+
+    @cached_property
+    def _draws(self) -> KeyedDraws | None:
+        """Without stages layers use torch's generator, as in any loop."""
+        return KeyedDraws(self._stage.chunks, self._torch_device) if self._stage else None
+
+    def has_drawn(self) -> bool:
+        """Whether stages have used a key since the last call of this."""
+        if self._draws is None:
+            return False
+        has_drawn, self._draws.has_drawn = self._draws.has_drawn, False
+        return has_drawn
+
+    def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
+        """In stages, random numbers are keyed by sample."""
+        compute = super().forward
+        if self._draws is None:
+            return compute(batch, chunk, inputs)
+
+        def of_inputs(given: Any) -> TorchPass:
+            return compute(batch, chunk, given) if chunk else compute(replace(batch, inputs=given))
+
+        ids = torch.from_numpy(batch.ids).to(self._torch_device)
+        made, draws = self._draws.forward(chunk, batch.epoch, ids, of_inputs, inputs if chunk else batch.inputs)
+        made.draws = draws
+        return made
+
+    def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
+        """`KeyedDraws` does this."""
+
+    def _backward(
+        self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
+    ) -> torch.Tensor | None:
+        with self._drawing_again(forward_pass):
+            return super()._backward(forward_pass, gradient, run)
+
+    def backward_weight(self, forward_pass: TorchPass, is_last: bool = True) -> None:
+        """It may compute activations again too."""
+        with self._drawing_again(forward_pass):
+            super().backward_weight(forward_pass, is_last)
+
+    def _drawing_again(self, forward_pass: TorchPass) -> AbstractContextManager[object]:
+        draws = forward_pass.draws
+        return self._draws.repeating(draws) if self._draws and draws and draws.keys else nullcontext()
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """The zeros of a placeholder are no samples, so the loss function must not see them.

@@ -20,7 +20,7 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.layout.slabs import WHOLE, DomainPart
-from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.nn.torch_dropout import convert_dropout, unkey_dropout
 from hpctrain.nn.torch_operator import torch_axis
 from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.adapters.torch_checks import check_trained
@@ -30,6 +30,7 @@ from hpctrain.parallel.domain.torch_split_check import checked_split
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks, ModuleBlocks, lists_blocks
 from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
 from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
 from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
 from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
@@ -247,7 +248,7 @@ class LoopModule(UserModule):
     def _blocks(self) -> ModuleBlocks:
         """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
         module = self._module
-        replace_dropout(module, self._seed)
+        convert_dropout(module, self._seed)
         if lists_blocks(module):
             return LoopBlocks(module)
         if not len(self._inputs):
@@ -257,14 +258,14 @@ class LoopModule(UserModule):
                 "return [self.embedding, *self.layers, self.head]"
             )
         with standing_in(module), trial_passes():
-            return ForwardBlocks(module, self._inputs)
+            return in_trial(lambda: ForwardBlocks(module, self._inputs))
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
         given = [*tensors_in(self._inputs)]
         if lists_blocks(self._module) and len(given) == 1:
             with standing_in(self._module), trial_passes():
-                self._blocks.check(given[0], same_bits=same_bits)
+                in_trial(lambda: self._blocks.check(given[0], same_bits=same_bits))
 
     def choose_cut(self, num_chunks: int) -> Sequence[range] | None:
         """As `parallel.cut` says; for "auto", with about the same work in each chunk, estimated without a pass."""
@@ -305,6 +306,7 @@ class LoopModule(UserModule):
     def take_over(self) -> SplitLayers | None:
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
         if self.stage:
+            unkey_dropout(self._module)
             self.stage.take_over()
         if self._layers:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())

@@ -69,6 +69,11 @@ class ForwardChunk(ModuleChunk):
         self._not_needed = {module for module in self._beside if module not in needed and [*module.parameters()]}
         return self._repeat_iterations([*layers, *(inner for outer in self._not_needed for inner in outer.modules())])
 
+    def own_blocks(self) -> Mapping[int, torch.nn.Module]:
+        """Its layers."""
+        layers: list[Any] = [*self._layers.around[-1]._modules.values()]
+        return {number: layers[number] for number in self._numbers}
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """They are "not a number", which integers cannot be."""
         for tensor in tensors_in([args, kwargs]):

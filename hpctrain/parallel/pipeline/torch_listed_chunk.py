@@ -71,6 +71,11 @@ class ListedChunk(ModuleChunk):
                 tensor.refuse("its result")
         return result
 
+    def own_blocks(self) -> Mapping[int, torch.nn.Module]:
+        """Of the listed ones."""
+        blocks = listed_blocks(self.module)
+        return {number: blocks[number] for number in self._numbers}
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Only skipped blocks may use the result."""
         absent = next(tensor for tensor in tensors_in([args, kwargs]) if isinstance(tensor, OfOtherStage))

@@ -83,6 +83,10 @@ class ModuleChunk(torch.nn.Module):
             with plain():
                 vector.data.copy_(before)  # through `data`: earlier passes have kept copies, or the same values
 
+    def own_blocks(self) -> Mapping[int, torch.nn.Module]:
+        """Those that this chunk computes, by their numbers in the whole module."""
+        raise NotImplementedError
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """The result of an operation of the module on weights of other stages."""
         raise NotImplementedError

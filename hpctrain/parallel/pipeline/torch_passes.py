@@ -21,6 +21,7 @@ from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, wi
 from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_keyed_draws import PassDraws
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
     from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, WeightHalf
 
@@ -35,6 +36,7 @@ class TorchPass:
         inputs: of any chunk except the first; backward ends there.
         result: the outputs, and after `loss` their summed loss; backward begins there.
         weight_half: after the first half of the backward pass, the second half.
+        draws: its random numbers, in the stages of a user's loop.
     """
 
     batch: Batch
@@ -42,6 +44,7 @@ class TorchPass:
     inputs: torch.Tensor | None
     result: Any
     weight_half: WeightHalf | None = None
+    draws: PassDraws | None = None
 
     @property
     def outputs(self) -> torch.Tensor:
@@ -122,11 +125,14 @@ class TorchChunks:
         """Both as `loss_fn` takes them."""
         return outputs, targets
 
+    def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
+        for dropout in self._dropouts:
+            dropout.key(batch.epoch, ids)
+
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
         ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))]).to(self._torch_device)
-        for dropout in self._dropouts:
-            dropout.key(batch.epoch, ids)
+        self._key_dropout(batch, ids)
         compute = self._chunks[chunk]
         if self._stage is not None:
             self._stage.begin(chunk, self._model_inputs(batch))
@@ -195,8 +201,7 @@ class TorchChunks:
         Raises ModelError if the previous chunks would get no gradient, because the optimizer would still change their
         weights.
         """
-        for dropout in self._dropouts:
-            dropout.key(forward_pass.batch.epoch, forward_pass.ids)
+        self._key_dropout(forward_pass.batch, forward_pass.ids)
         if not isinstance(gradient, torch.Tensor):
             if not forward_pass.result.requires_grad:
                 raise ModelError(

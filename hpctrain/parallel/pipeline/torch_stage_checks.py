@@ -27,9 +27,10 @@ from hpctrain.tracing.torch_snapshot import unchanged
 def refuse_unkeyed(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]) -> None:
     """Make each forward pass raise ModelError if a layer uses torch's own random generators.
 
-    `names`: of the modules in `chunk`, as in the whole model.
+    `names`: of the modules in `chunk`, as in the whole model. In a user's own loop `torch_keyed_draws` keys them.
     """
-    _watch(chunk, lambda inputs: refuse_random(names, partial(chunk.forward, *inputs), inputs))
+    if not isinstance(chunk, ModuleChunk):
+        _watch(chunk, lambda inputs: refuse_random(names, partial(chunk.forward, *inputs), inputs))
 
 
 def refuse_changing(

@@ -182,7 +182,6 @@ def chain_names(group: Group, model: torch.nn.Module) -> list[str]:
     ("options", "examples", "text"),
     [
         ({}, (), r"a Decoder does not define where .* example_inputs="),
-        ({"dropout": 0.1}, samples(9, 2)[0], r'"layers.\d" \(Layer\) uses random numbers .* set the dropout'),
         ({"skips": True}, samples(9, 2)[0], r'layer 3 of "layers" needs more than one tensor from those before it'),
         ({}, {"tokens": torch.zeros(2, 2).long()}, "the model raises an error for them"),
     ],
