@@ -416,8 +416,6 @@ class TorchTrainable:
         self._missing[place.bucket] -= 1
         if self._missing[place.bucket] == 0:
             self._gradients.close(place.bucket)
-            if self._on_demand:
-                self._on_demand.leave_backward(place.bucket)
             if self._hooks.filled(place.bucket):
                 self._left.add(place.bucket)
 

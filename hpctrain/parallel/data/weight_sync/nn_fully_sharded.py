@@ -39,14 +39,11 @@ class NnWeightsForStep(FullyShardedWeights):
         self._places, self._own, self._lengths = places, own, [len(its) for its in weights]
         self._let_go()
 
-    def leave_backward(self, number: int) -> None:
-        """Does nothing: other passes need them."""
-
     def end_pass(self) -> None:
         """Does nothing: other passes need them."""
 
     def unwatch(self) -> None:
-        """Does nothing: there are no hooks."""
+        """Does nothing: parameters are ordinary ones."""
 
     @contextmanager
     def gathered(self) -> Iterator[None]:

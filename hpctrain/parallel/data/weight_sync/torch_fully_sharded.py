@@ -145,9 +145,6 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Drops all gathered buckets."""
         self.release()
 
-    def leave_backward(self, number: int) -> None:
-        """Does nothing: the next gather drops the bucket."""
-
     def before_step(self) -> None:
         """Drops what was gathered since the backward pass: nothing may read this rank's part while it changes."""
         self.release()

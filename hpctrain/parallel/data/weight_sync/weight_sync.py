@@ -17,23 +17,20 @@ class WeightsOnDemand(Protocol):
     """Weights of a torch module that are only complete while its layers use them."""
 
     def watch(self, model: Any, places: Sequence[Any], weights: Sequence[Any], own: Sequence[Any]) -> None:
-        """Free all weights except this rank's part, and make the modules gather them when they use them.
+        """Free all weights except this rank's part, and gather them when they are used.
 
         Args:
-            model: its modules use only parameters of their own, or of modules that contain them.
+            model: has the parameters.
             places: the `ParameterPlace` of each trained parameter, all of them views of `weights`.
             weights: for each bucket, 1-D, whole.
             own: the part of each that this rank updates, 1-D in separate memory, possibly with more bits.
         """
 
-    def leave_backward(self, number: int) -> None:
-        """All gradients of a bucket are complete."""
-
     def end_pass(self) -> None:
         """A backward pass has ended: no module is computing any more."""
 
     def unwatch(self) -> None:
-        """Remove all hooks. All ranks; the caller then gives the parameters their own memory."""
+        """Undo `watch`. All ranks; the caller then gives the parameters their own memory."""
 
 
 class WeightSync(Protocol):
@@ -144,7 +141,7 @@ class StatelessWeightSync:
         return None
 
     def gathered(self) -> AbstractContextManager[object]:
-        """Does nothing: weights are permanent, or modules gather them."""
+        """Does nothing: weights are permanent, or gather themselves."""
         return nullcontext()
 
     def materialized(self) -> AbstractContextManager[object]:
