@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy
 
 import hpctrain
 from hpctrain import Group, ModelError, column, row
+from hpctrain.parallel.torch_part import unmarked
 from hpctrain.tracing import torch_init_recorder
 
 summed = partial(cross_entropy, reduction="sum")
