@@ -54,7 +54,7 @@ class LoopStage:
 
     def take_over(self) -> None:
         """From now on the module refuses what needs the weights of other stages."""
-        module = uncompiled(self.module)
+        module: Any = uncompiled(self.module)
         self._hooks = [
             module.register_forward_pre_hook(refuse_call, prepend=True),
             module._register_state_dict_hook(_only_own),
