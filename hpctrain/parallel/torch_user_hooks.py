@@ -55,7 +55,7 @@ def has_backward_hooks(module: torch.nn.Module) -> bool:
 
 
 def has_hooks(module: torch.nn.Module) -> bool:
-    """Whether a call of the module runs hooks of the user."""
+    """Whether a call of the module runs hooks of the user, here or on another rank that needs this one's part."""
     for hooks in (
         module._forward_hooks,
         module._forward_pre_hooks,
@@ -64,7 +64,8 @@ def has_hooks(module: torch.nn.Module) -> bool:
     ):
         if hooks and any(map(is_users, hooks.values())):
             return True
-    return has_backward_hooks(module)
+    forward = vars(module).get("forward")
+    return has_backward_hooks(module) or (isinstance(forward, _Forward) and forward._call.is_for_hooks)
 
 
 @contextmanager
@@ -132,7 +133,12 @@ class HookedCall:
     """Takes over `__call__` and `forward` of a module, as attributes of this module only, until `remove`.
 
     A subclass says when hooks need whole activations, and how they are converted.
+
+    Attributes:
+        is_for_hooks: whether it exists only while some rank has hooks on the module.
     """
+
+    is_for_hooks = False
 
     def __init__(self, name: str, module: torch.nn.Module, shown: ShownTensors) -> None:
         self.name, self.module, self._shown = name, module, shown

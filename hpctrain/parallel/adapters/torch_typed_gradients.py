@@ -161,8 +161,11 @@ class TypedGradients:
         if self._is_closed or not self.is_shown:
             return  # the values that are needed say what is wrong
         if self._synchronizer.has_passes:
-            with torch.inference_mode(False):  # the step changes the means in place
-                self._complete()
+            try:
+                with torch.inference_mode(False):  # the step changes the means in place
+                    self._complete()
+            except DifferentCallsError:
+                raise ModelError(_not_all_ranks("uses p.grad")) from None
 
     def meet(self, action: str) -> Group:
         """See `GradientRanks`. In stages it also averages gradients, if only some have made a pass."""

@@ -6,7 +6,7 @@ go on in the model, or be logged; in the loss it would count once for each rank,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -32,13 +32,15 @@ _IN_LOSS = (
 )
 
 
-def compute_hooked(model: torch.nn.Module, group: Group, mode: RowsMode, forward: Callable[[], Any]) -> Any:
-    """The result of a `forward` pass of `model` in `mode`. All ranks of the domain axis, which are `group`."""
+def compute_hooked(model: torch.nn.Module, groups: Sequence[Group], mode: RowsMode, forward: Callable[[], Any]) -> Any:
+    """The result of a `forward` pass of `model` in `mode`. All ranks of the `groups`: domain and tensor."""
     modules = [*model.named_modules()]
     hooked = [has_hooks(module) for _, module in modules]
-    if not require_in_step(group, "a forward pass of the model", any(hooked)):
+    for group in groups:
+        if require_in_step(group, "a forward pass of the model", any(hooked)):  # a logger's are on one rank
+            hooked = group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
+    if not any(hooked):
         return forward()
-    hooked = group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()  # a logger's are on one rank
     this = _Pass(mode, ShownTensors())
     calls = [_RowsCall(*named, this) for named, is_hooked in zip(modules, hooked, strict=True) if is_hooked]
     try:
@@ -122,6 +124,8 @@ class _AllRows:
 
 class _RowsCall(HookedCall):
     """The calls of a module with hooks, in one pass."""
+
+    is_for_hooks = True
 
     def __init__(self, name: str, module: torch.nn.Module, this: _Pass) -> None:
         super().__init__(name, module, this.shown)

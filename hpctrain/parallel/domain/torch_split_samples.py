@@ -151,7 +151,7 @@ class SplitSamples:
         with ExitStack() as hooks:
             for encoder in self._encoders:
                 hooks.enter_context(zero_padding(encoder))
-            return compute_hooked(self.model, self._groups[0], mode, forward) if self._hook else forward()
+            return compute_hooked(self.model, self._groups, mode, forward) if self._hook else forward()
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""

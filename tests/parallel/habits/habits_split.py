@@ -8,7 +8,7 @@ from torch.nn.functional import mse_loss
 
 from habits.habit import habit
 from habits.meshes import Mesh, with_calls
-from habits.networks import Block, Net, cnn, images
+from habits.networks import Block, Net, cnn, images, squares
 from hpctrain import column, divided, replicated, row, split
 
 
@@ -171,14 +171,22 @@ def hook_before_in_place(model, optimizer, loop):
 
 @habit(works=without_stages)
 def hooks_on_first_rank(model, optimizer, loop):
-    """Only rank 0 logs activations, with a hook for all modules."""
-    logged = []
-    if loop.rank == 0:
+    """Only rank 0 logs activations, with a hook on each module, and sees the same as if all ranks did."""
+    logged, batch = [], loop.batch()
+
+    def hook_all():
         for layer in model.modules():
-            layer.register_forward_hook(lambda _, __, output: logged.append(output.detach().abs().amax()))
-    loop.backward(lambda outputs, targets: (outputs - targets).square().sum(), *loop.on_every_replica(loop.batch()))
+            layer.register_forward_hook(lambda _, __, output: logged.append(output.detach().abs().amax().item()))
+
+    if loop.rank == 0:
+        hook_all()
+    loop.backward(squares, *batch)
+    alone, logged[:] = [*logged], []
+    if loop.rank != 0:
+        hook_all()
+    loop.backward(squares, *batch)
+    loop.note(loop.from_first_rank(float(bool(alone) and alone == logged)), "is the same")
     optimizer.step()
-    loop.note(loop.from_first_rank(logged), "largest")
 
 
 def with_mask(width):
