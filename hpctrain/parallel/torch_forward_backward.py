@@ -95,7 +95,10 @@ def run_passes(
         synchronizer.before_batch()
     batch, kind, divisor = _agree_on_batch(synchronizer, model, inputs, targets, weights)
     with synchronizer.batch() if trains else nullcontext():
-        return _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)
+        loss, has_borrowed = _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)
+    if has_borrowed and synchronizer.stage:
+        synchronizer.stage.repay()
+    return loss
 
 
 def _compute(
@@ -107,9 +110,9 @@ def _compute(
     divisor: float,
     *,
     is_loss: bool,
-) -> float:
-    """The mean loss of a batch on which all ranks have agreed."""
-    plan, trains = synchronizer.plan, torch.is_grad_enabled()
+) -> tuple[float, bool]:
+    """The mean loss of a batch on which all ranks have agreed, and whether it has gradients for other stages."""
+    plan, stage, trains = synchronizer.plan, synchronizer.stage, torch.is_grad_enabled()
     in_stages = plan.placement.num_stages > 1
     chunks = synchronizer.chunks = synchronizer.chunks or _chunks_of(model, synchronizer)
     user_loss = chunks.loss_fn
@@ -119,7 +122,7 @@ def _compute(
     plan.messages.begin(kind)
     failure: Exception | None = None
     try:
-        with user_loss.calling(loss_fn, checks=is_loss):
+        with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan) if stage else nullcontext():
             if trains:
                 step.compute_gradients(synchronizer)
             else:
@@ -131,16 +134,17 @@ def _compute(
             raise
         step.cancel()
         failure = error
-    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal), chunks.has_drawn()])
+    has_borrowed = bool(stage and stage.has_borrowed)
+    mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal), chunks.has_drawn(), has_borrowed])
     total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)
-    loss, num_refusals, num_drawn = total.tolist()
+    loss, num_refusals, num_drawn, num_borrowers = total.tolist()
     if num_drawn:
         use_up_key()
     if num_refusals:
         if trains:
             synchronizer.drop_step()
         raise ModelError(next(filter(None, plan.world.comm.gather_objects(user_loss.refusal))))
-    return float(loss / divisor)
+    return float(loss / divisor), num_borrowers > 0
 
 
 def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
@@ -156,6 +160,8 @@ def _check_call(synchronizer: Synchronizer, model: torch.nn.Module) -> None:
             "that context, and keep calling forward_backward() on these ranks without samples, inputs[:0], "
             "targets[:0]"
         )
+    if synchronizer.stage:
+        synchronizer.stage.check_modes()
     in_stages = plan.placement.num_stages > 1
     if in_stages and plan.messages.is_under_way:  # on all stages: none returns before the others
         raise ModelError(

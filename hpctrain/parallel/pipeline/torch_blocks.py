@@ -264,9 +264,8 @@ class ModuleBlocks:
             own_modules = [module for _, block in parts[number] for module in block.modules()]
             own_names = {module: names[module] for module in own_modules if module in names}
             refuse_unkeyed(chunk, own_names)
-            if isinstance(chunk, ModuleChunk):
-                chunk.assign(own_modules)
-            refuse_changing(chunk, own_names | {module: names[module] for module in self._around}, ())
+            repeated = chunk.assign(own_modules) if isinstance(chunk, ModuleChunk) else ()
+            refuse_changing(chunk, own_names | {module: names[module] for module in self._around}, repeated)
         # All names in the whole module: of several names the first counts, which may be in no block, or in others.
         own_blocks = [block for part in parts.values() for _, block in part]
         here = {parameter for block in own_blocks for parameter in block.parameters()}

@@ -35,6 +35,7 @@ class TorchPass:
         ids: the numbers of its samples for dropout layers, on the device.
         inputs: of any chunk except the first; backward ends there.
         result: the outputs, and after `loss` their summed loss; backward begins there.
+        chunk: its number.
         weight_half: after the first half of the backward pass, the second half.
         draws: its random numbers, in the stages of a user's loop.
     """
@@ -43,6 +44,7 @@ class TorchPass:
     ids: torch.Tensor
     inputs: torch.Tensor | None
     result: Any
+    chunk: int = 0
     weight_half: WeightHalf | None = None
     draws: PassDraws | None = None
 
@@ -139,7 +141,7 @@ class TorchChunks:
         if inputs is None:
             return TorchPass(batch, ids, None, compute(self._model_inputs(batch)))
         inputs = inputs.detach().requires_grad_(inputs.is_floating_point() or inputs.is_complex())
-        return TorchPass(batch, ids, inputs, compute(_Take.apply(inputs)))  # type: ignore[no-untyped-call]
+        return TorchPass(batch, ids, inputs, compute(_Take.apply(inputs)), chunk)  # type: ignore[no-untyped-call]
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """Returns tensors: on a GPU, backward starts without waiting for them."""
@@ -214,12 +216,15 @@ class TorchChunks:
         inputs = forward_pass.inputs
         if inputs is None:
             return None
-        if inputs.requires_grad and inputs.grad is None:
+        if inputs.requires_grad and inputs.grad is None and self._trains_before(forward_pass.chunk):
             raise ModelError(
                 "a part of the model returns no gradient to the previous one, which would not be trained: look for "
                 "detach(), or use parallel.pipeline=1"
             )
         return torch.zeros_like(inputs) if inputs.grad is None else inputs.grad  # tokens have no gradient
+
+    def _trains_before(self, chunk: int) -> bool:
+        return self._stage is None or self._stage.trains_before(chunk)
 
     def empty(self, shape: tuple[int, ...], dtype: str) -> torch.Tensor:
         """Allocated on the device of the model."""

@@ -86,7 +86,6 @@ class LoopStage:
 
     def begin(self, chunk: int, inputs: Any) -> None:
         """Set the inputs of the whole module for the next pass of a chunk."""
-        self.check_modes()
         self.chunks[chunk].begin_pass(inputs)
 
     def trains_before(self, chunk: int) -> bool:

@@ -12,6 +12,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain import Group, ModelError
+from hpctrain.errors import CommunicationError
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -108,6 +109,24 @@ def test_consensus_gives_the_whole_model_for_a_while(group: Group, rank0_only: b
             torch.testing.assert_close(model.save(), serial.state_dict())
             torch.testing.assert_close(model(X), serial(X))
     assert len(model.state_dict()) == 2
+    hpctrain.close(model)
+
+
+def test_a_loss_cannot_use_what_was_computed_before_from_other_stages(group: Group) -> None:
+    model, _ = after_a_step(group)
+    transposed = model[0].weight.T
+    with pytest.raises((ModelError, CommunicationError), match=r'computed from "0\.weight" before forward_backward'):
+        hpctrain.forward_backward(model, lambda outputs, targets: squares(outputs @ transposed, targets), X, Y)
+    hpctrain.close(model)
+
+
+def test_a_stage_that_has_failed_lends_no_weights(group: Group) -> None:
+    """Its second pass fails, and the last stage would wait for its weights in the first loss."""
+    model, _ = after_a_step(group)
+    passes = iter([None])
+    model[0].register_forward_hook(lambda *_: next(passes, "no tensor"))
+    with pytest.raises((ModelError, CommunicationError), match="returns a str"):
+        hpctrain.forward_backward(model, lambda outputs, targets: squares(model[0](outputs), targets), X, Y)
     hpctrain.close(model)
 
 
