@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
+from hpctrain.nn.torch_autograd import refuse_second_derivative
 
 
 def attach_graphs(
@@ -49,8 +49,9 @@ class _Mean(torch.autograd.Function):
         return tuple(parameter.grad.clone() for parameter in leaves[: len(own)])
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, *vectors: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        refuse_second_derivative("p.grad, the mean over ranks,", "differentiate p.grad without create_graph")
+
         def mean(tensor: torch.Tensor) -> Any:
             return ctx.replicas.all_reduce(tensor.clone(memory_format=torch.contiguous_format), Op.MEAN)
 

@@ -25,6 +25,7 @@ from hpctrain.comm.backoff import WHILE_WAITING, Backoff
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
+from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_part import plain
@@ -179,6 +180,7 @@ class _WithGradients(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, _: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        refuse_second_derivative("a gradient from another stage", "differentiate inside a block of the model")
         return None, *ctx.gradients
 
 

@@ -222,7 +222,7 @@ def _add(layer: Any, weight: torch.Tensor, gradient: torch.Tensor, x: torch.Tens
     total = weight.grad
     if total is None or total.dtype != gradient.dtype or weight._backward_hooks:
         return False
-    if not torch.autograd._is_checkpoint_valid() or not is_ordinary_backward(gradient):
+    if not torch.autograd._is_checkpoint_valid() or not is_ordinary_backward(gradient):  # type: ignore[no-untyped-call]
         return False  # `autograd.grad`, or a pass for only some inputs
     if isinstance(layer, torch.nn.Linear):
         add_matmul(total, gradient.reshape(-1, layer.out_features).T, x.reshape(-1, layer.in_features))

@@ -81,8 +81,8 @@ class SplitLogits(torch.Tensor):
     @classmethod
     def of(cls, logits: torch.Tensor, classes: SplitClasses) -> SplitLogits:
         """The same numbers as SplitLogits."""
-        if "torch._dynamo" in sys.modules:  # the compiler would call functions that are refused
-            torch._dynamo.config.nontraceable_tensor_subclasses.add(cls)
+        if compiler := sys.modules.get("torch._dynamo"):  # it would call functions that are refused
+            compiler.config.nontraceable_tensor_subclasses.add(cls)
         with torch._C.DisableTorchFunctionSubclass():
             made = logits.as_subclass(cls)
         made.classes = classes
