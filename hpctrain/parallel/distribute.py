@@ -107,6 +107,7 @@ def distribute(
         return {**settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
+    was_whole = not _is_deferred(model)
     groups = [[[*own["params"]] for own in getattr(one, "param_groups", ())] for one in one_or_more(optimizer)]
     if isinstance(strategy, Plan):
         check_arguments(arguments)
@@ -115,7 +116,7 @@ def distribute(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
         synchronizer.serve_loop(model)
-        _keep_state_whole(model, synchronizer, groups)
+        _keep_state_whole(model, synchronizer, groups, was_whole=was_whole)
         register(model, optimizer, synchronizer)
         return model, optimizer
 
@@ -158,16 +159,18 @@ def distribute(
     if stage.model is not model:
         synchronizer.stage = getattr(divisible, "stage", None)
         register_cut(model)
-    _keep_state_whole(model, synchronizer, groups)
+    _keep_state_whole(model, synchronizer, groups, was_whole=was_whole)
     register(model, optimizer, synchronizer)
     return model, optimizer
 
 
-def _keep_state_whole(model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]]) -> None:
+def _keep_state_whole(
+    model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]], *, was_whole: bool
+) -> None:
     if is_torch(model):
         from hpctrain.parallel.adapters.torch_loop_state import TorchLoopState
 
-        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
+        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups, was_whole=was_whole)
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
@@ -192,6 +195,15 @@ def _close_if_trained(model: Any) -> None:
         if any(synchronizer.plan.world.comm.gather_objects(synchronizer.num_steps)):
             warn("distribute() of a distributed model", "hpctrain.close(model) before it", stacklevel=3)
             close(model)
+
+
+def _is_deferred(model: Any) -> bool:
+    """Whether `deferred_init` has left some weights without memory."""
+    if not is_torch(model):
+        return False
+    from hpctrain.tracing.torch_deferred_init import without_memory
+
+    return bool(without_memory(model))
 
 
 def _materialize(model: Any) -> None:
@@ -262,8 +274,8 @@ def close(model: Any) -> None:
     and communicators of this model are released; the group stays open. The model may be distributed again, also with
     another strategy.
 
-    In a pipeline each rank keeps the weights and state of its own stage only, under their names in the whole model. To
-    get the whole model, create it again, and load the `state_dict()` of each stage.
+    In a pipeline each rank gets all stages, and needs memory for them. If the model was made by `deferred_init`, it
+    keeps the weights and state of its own stage only, under their names in the whole model.
 
     All ranks must call this, between two steps; so do not call it in a `finally` block, which only some ranks may reach
     after an exception. It may be called after an exception that all ranks have caught. It temporarily needs memory for

@@ -73,6 +73,11 @@ def _registered(model: Any) -> Any:
     return model if model in _MODELS else getattr(model, "_orig_mod", model)
 
 
+def unregister_cut(model: Any) -> None:
+    """Record that this rank has all stages of `model` again."""
+    _CUT.discard(model)
+
+
 def synchronizer_of(model: Any, caller: str) -> Synchronizer:
     """The synchronizer of `model`. Raises ModelError with the name `caller` if there is none."""
     entry = _MODELS.get(_registered(model))

@@ -651,6 +651,8 @@ class Synchronizer:
             handle.remove()
         if self.layers:
             self.layers.restore(self.optimizers)
+        if self.loop_state:
+            self.loop_state.join_stages()
         self.plan.close()
 
     def weights_sha256(self) -> str:

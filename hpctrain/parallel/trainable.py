@@ -167,6 +167,9 @@ class LoopState(Protocol):
     def close(self) -> None:
         """Leave model and optimizers with what this rank has."""
 
+    def join_stages(self) -> None:
+        """After `close`, give each stage of a pipeline the others too, if it had them before. All ranks."""
+
 
 class Trainable(Protocol):
     """A model whose gradients can be collected in buckets, and optimizers that can update a part of them."""

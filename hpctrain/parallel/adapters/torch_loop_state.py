@@ -20,7 +20,9 @@ from hpctrain.parallel.adapters.torch_local_hook import LocalHook
 from hpctrain.parallel.adapters.torch_loop_optimizer import LoopOptimizer
 from hpctrain.parallel.adapters.torch_master_weights import MasterWeights
 from hpctrain.parallel.adapters.torch_state import TorchState
-from hpctrain.parallel.adapters.torch_whole_model import WholeModel
+from hpctrain.parallel.adapters.torch_whole_model import WholeModel, add_state, copied
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+from hpctrain.parallel.registry import unregister_cut
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
@@ -31,9 +33,19 @@ class TorchLoopState:
     """Implements `LoopState`. A model whose ranks all have everything gets no hooks."""
 
     def __init__(
-        self, model: torch.nn.Module, synchronizer: Synchronizer, groups: Sequence[Sequence[list[torch.Tensor]]]
+        self,
+        model: torch.nn.Module,
+        synchronizer: Synchronizer,
+        groups: Sequence[Sequence[list[torch.Tensor]]],
+        *,
+        was_whole: bool,
     ) -> None:
-        """`groups`: of each optimizer, the parameters that it had before `distribute`. All ranks."""
+        """`groups`: of each optimizer, the parameters that it had before `distribute`. All ranks.
+
+        `was_whole`: whether all weights had memory then.
+        """
+        self._model, self._stages = model, synchronizer.plan.axes["pipeline"]
+        self._stage = synchronizer.stage if was_whole else None
         plan, optimizers = synchronizer.plan, synchronizer.optimizers
         state = cast(TorchState, synchronizer.trainable.state)
         state.keeps_objects = True
@@ -137,3 +149,19 @@ class TorchLoopState:
             view.close()
         if self._masters:
             self._masters.close()
+
+    def join_stages(self) -> None:
+        """Weights, buffers, extra state, and the state of the optimizers."""
+        if not self._stage:
+            return
+        for module, value in self._whole.extra_states().items():
+            module.set_extra_state(value)
+        for parameter in self._model.parameters():
+            is_here = not isinstance(parameter, OfOtherStage)
+            own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
+            states = next(filter(None, self._stages.comm.gather_objects(own)))
+            for optimizer, values in zip(self._optimizers, states, strict=True):
+                if values and not is_here:
+                    add_state(optimizer, {parameter: values})
+        self._stage.join(self._stages)
+        unregister_cut(self._model)

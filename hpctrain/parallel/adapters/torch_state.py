@@ -62,7 +62,7 @@ class TorchState:
 
     def segments(self) -> Iterator[Segment]:
         """For the module the entries of state_dict(), for the optimizers "<parameter>/<state>"."""
-        yield from self._segments_of(self._named())
+        yield from self._segments_of(self._named(skips_objects=self.keeps_objects))
         for step in self._steps:
             yield from self._of_step(step)
 
@@ -199,12 +199,12 @@ class TorchState:
         if part.is_apart:
             part.of(own).copy_(values)
 
-    def _named(self) -> Iterator[Named]:
+    def _named(self, *, skips_objects: bool = True) -> Iterator[Named]:
         """The tensors of state_dict(), tied weights with each of their names."""
         for name, tensor in self.model.state_dict(keep_vars=True).items():
             if torch.is_tensor(tensor):
                 yield name, tensor, self._place_of.get(tensor)
-            elif not self.keeps_objects:
+            elif not skips_objects:
                 raise CheckpointError(
                     f"{name} is a {type(tensor).__name__}, but checkpoints hold only tensors: use a buffer"
                 )

@@ -158,8 +158,13 @@ class WholeModel:
 
 def place_state(optimizer: torch.optim.Optimizer, state: OptimizerState, *, copy: bool = True) -> None:
     """Replace its state; with `copy` by copies on the devices that torch would choose."""
-    options = options_of(optimizer)
     optimizer.state.clear()
+    add_state(optimizer, state, copy=copy)
+
+
+def add_state(optimizer: torch.optim.Optimizer, state: OptimizerState, *, copy: bool = True) -> None:
+    """Same as `place_state`, but other entries stay."""
+    options = options_of(optimizer)
     for key, values in state.items():
         if key not in options:
             optimizer.state[key] = deepcopy(values)

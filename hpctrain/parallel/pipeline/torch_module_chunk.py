@@ -177,6 +177,6 @@ def refuse_call(*_: Any) -> None:
         raise ModelError(
             "the stages of the model are on several ranks: call hpctrain.forward_backward(model, loss_fn, inputs, "
             "targets) instead of forward, loss and backward. Inside `with hpctrain.consensus(model):` each rank has "
-            "the whole model, and can call it. After close() each rank still only has its own stage: create the model "
-            "again, and load the state_dict() of every stage with load_state_dict(..., strict=False)"
+            "the whole model, and can call it. After deferred_init and close() each rank still only has its own "
+            "stage: save hpctrain.state_dict(model) before close(), and load it into a new model"
         )

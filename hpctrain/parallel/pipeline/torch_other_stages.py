@@ -62,7 +62,8 @@ class OfOtherStage(TensorPart):
         return (
             f'{operation} needs the values of "{self.weights_name}", but another stage of the pipeline has them. Read '
             "or save the whole model inside `with hpctrain.consensus(model):`, which all ranks enter. Outside of it, "
-            "model.state_dict() has the weights of this stage"
+            "model.state_dict() has the weights of this stage. hpctrain.state_dict(model, optimizer) has those of all, "
+            "and the state of the optimizer"
         )
 
     def describe(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:

@@ -143,8 +143,14 @@ class LoopStage:
                 take_back(absent[name], values)
         return undo
 
+    def join(self, stages: Group) -> None:
+        """Like `whole`, for good. All ranks of the pipeline axis."""
+        self._gather(stages, is_wanted=True)
+        for hook in self._hooks:
+            hook.remove()
+
     def close(self) -> None:
-        """Make the layers of this stage ordinary ones again. The others stay without weights. All ranks."""
+        """Make the layers of this stage ordinary ones again. Without `join` the others have no weights. All ranks."""
         if self._loans:
             self._loans.close()
         self.weight_gradients.close()

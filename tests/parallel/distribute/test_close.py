@@ -316,22 +316,24 @@ def test_a_model_that_is_distributed_again_and_again_leaves_nothing_behind(
 
 @pytest.mark.mpi(min_size=2)
 def test_stages_are_ordinary_layers_again_and_leave_nothing_behind(group: Group) -> None:
+    """They are joined, except after `deferred_init`."""
     whole = {name: its.shape for name, its in make_stages(group).state_dict().items()}
     inputs, targets = global_batch(0)
 
-    def once() -> torch.nn.Module:
-        model = make_stages(group)
+    def once(is_deferred: bool = False) -> torch.nn.Module:
+        torch.manual_seed(0)
+        model = hpctrain.deferred_init(make_stages, group) if is_deferred else make_stages(group)
         optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
         stages = {"pipeline": group.size, "schedule": "zero_bubble"}
         stage, _ = hpctrain.distribute(model, optimizer, group=group, **stages)
         hpctrain.forward_backward(stage, partial(torch.nn.functional.cross_entropy, reduction="sum"), inputs, targets)
         optimizer.step()
-        expected = copy.deepcopy(stage.state_dict())
+        expected = copy.deepcopy(stage.state_dict()) if is_deferred else hpctrain.state_dict(stage)["model"]
         hpctrain.close(stage)
         torch.testing.assert_close(stage.state_dict(), expected, rtol=0, atol=0)
         return stage
 
-    stage = once()
+    stage = once(is_deferred=True)
     with pytest.raises(hpctrain.ModelError, match="each rank still only has its own"):
         stage(inputs)
     assert not any("forward" in vars(module) for module in stage.modules())
@@ -349,7 +351,9 @@ def test_stages_are_ordinary_layers_again_and_leave_nothing_behind(group: Group)
 
 
 def make_stages(group: Group) -> torch.nn.Module:
-    return torch.nn.Sequential(torch.nn.Linear(5, 3), *(torch.nn.Linear(3, 3) for _ in range(group.size))).double()
+    """With weights that are large enough to be deferred."""
+    wide = (torch.nn.Linear(300, 300) for _ in range(group.size))
+    return torch.nn.Sequential(torch.nn.Linear(5, 300), *wide).double()
 
 
 def test_ranks_that_hear_of_each_other_part(group: Group) -> None:

@@ -176,3 +176,13 @@ def test_the_state_dict_of_the_model_has_the_float32_weights(apart: Group, mesh:
         made[0].state_dict()["4.weight"].data[1:].zero_()
         assert not made[0][4].weight[1:].any()
     assert not hpctrain.state_dict(made[0])["model"]["4.weight"][1:].any()
+
+
+@pytest.mark.parametrize("mesh", ["pipeline", "pipeline_tensor"])
+def test_after_close_every_stage_has_the_whole_model(group: Group, mesh: str) -> None:
+    made = trained(group, mesh)
+    hpctrain.close(made[0])
+    same(saved(*made), after(2), 1e-9)
+    train(*made, [2])
+    train(*distribute(*made, group, mesh), [3], is_distributed=True)
+    same(hpctrain.state_dict(*made), after(4), 1e-9)
