@@ -124,7 +124,7 @@ class _Hook:
                 if left is term:
                     parameter.grad = own
             if left is not term and isinstance(left, GradientTerm):
-                parameter.grad = left.inner
+                parameter.grad = left.original
         if left is not term and left is not None and self._is_summed and not isinstance(left, GradientTerm):
             self.refuse("replacing p.grad")
         return left
@@ -152,7 +152,7 @@ class _Hook:
             self._has_read = True
         self._has_changed = self._has_changed or isinstance(target, GradientTerm)
         if name == "data=" and isinstance(target, GradientTerm):
-            target.inner.copy_(_values_of(args[1]))
+            target.original.copy_(_values_of(args[1]))
             return None
         result = func(*each_tensor(args, _values_of), **each_tensor(kwargs, _values_of))
         if target is not None:
@@ -173,24 +173,24 @@ class GradientTerm(TensorPart):
     """The gradient of one pass on one rank, or a linear function of it.
 
     Attributes:
-        inner: the same values, as the tensor that autograd or a split parameter has given.
+        original: the same values, as the tensor that autograd or a split parameter has given.
     """
 
     precedence = 300
-    inner: torch.Tensor
+    original: torch.Tensor
     _hook: _Hook
 
     @classmethod
-    def of(cls, inner: torch.Tensor, hook: _Hook) -> GradientTerm:
+    def of(cls, original: torch.Tensor, hook: _Hook) -> GradientTerm:
         """With the same memory."""
         with plain():
-            made: GradientTerm = torch.Tensor._make_subclass(cls, inner.detach())
-        made.inner, made._hook = inner, hook
+            made: GradientTerm = torch.Tensor._make_subclass(cls, original.detach())
+        made.original, made._hook = original, hook
         return made
 
     def describe(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        """As `inner` does."""
-        return id(self) if name_of(func) == "__hash__" else func(self.inner, *args[1:], **kwargs)
+        """As `original` does."""
+        return id(self) if name_of(func) == "__hash__" else func(self.original, *args[1:], **kwargs)
 
     def compute(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See the top of this file."""
@@ -198,11 +198,11 @@ class GradientTerm(TensorPart):
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         """With the values of this rank, for `register_hook(print)`."""
-        return f"GradientTerm({self.inner!r})"
+        return f"GradientTerm({self.original!r})"
 
 
 def _values_of(tensor: Any) -> Any:
-    return tensor.inner if isinstance(tensor, GradientTerm) else tensor
+    return tensor.original if isinstance(tensor, GradientTerm) else tensor
 
 
 @dataclass(frozen=True)

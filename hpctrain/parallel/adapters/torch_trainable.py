@@ -293,7 +293,7 @@ class TorchTrainable:
         """Unless they `are_whole`, each `p.grad` of `model` is a `GradientPart` from now on."""
         plan = synchronizer.plan
         are_averaged = plan.execution_mode.together and not plan.weight_sync.has_replicas
-        terms = Terms(of_replicas=are_averaged and self._group.size > 1, may_be_read=are_whole)
+        terms = Terms(of_replicas=are_averaged and plan.num_readers > 1, may_be_read=are_whole)
         self._user_hooks = GradientHooks(self._names, self._parameters, terms)
         self._user_hooks.wrap()
         self._handles.append(self._user_hooks)

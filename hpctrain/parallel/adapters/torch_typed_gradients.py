@@ -106,7 +106,7 @@ class TypedGradients:
         self._synchronizer, self._gradients = synchronizer, gradients
         self._is_on_servers = plan.weight_sync.has_optimizer_state
         self._in_stages = plan.placement.num_stages > 1
-        self._has_replicas = plan.axes["data"].size > 1 and not plan.weight_sync.has_replicas
+        self._has_replicas = plan.num_readers > 1 and not plan.weight_sync.has_replicas
         self._ranks = _ranks_of_model(plan)
         with plain():
             self._entries = [*_entries_of(named, places, parts, plan, synchronizer.counted_elsewhere)]
