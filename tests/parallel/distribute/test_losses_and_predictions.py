@@ -59,7 +59,7 @@ def own(model: nn.Module, *tensors: torch.Tensor) -> list[torch.Tensor]:
 
 
 @MESHES
-@pytest.mark.parametrize("form", ["sum", "each sample"])
+@pytest.mark.parametrize("form", [pytest.param("sum", marks=pytest.mark.slow), "each sample"])
 def test_a_mean_over_real_tokens_is_that_of_one_process(group: Group, mesh: str, form: str) -> None:
     """Also with fewer samples than ranks; the loss function sees each sample once."""
     serial, (model, optimizer), seen = make(), on(group, mesh), []
@@ -87,6 +87,7 @@ def test_a_mean_over_real_tokens_is_that_of_one_process(group: Group, mesh: str,
 
 
 @MESHES
+@pytest.mark.slow
 def test_a_mean_over_tokens_times_the_samples_is_refused_by_all_ranks(group: Group, mesh: str) -> None:
     model, _ = on(group, mesh)
     with pytest.raises(hpctrain.ModelError, match="for a mean over real tokens, return their sum and pass weights"):

@@ -88,7 +88,9 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None =
     return losses
 
 
-@pytest.mark.parametrize("kind", BLOCKS)
+@pytest.mark.parametrize(
+    "kind", [kind if kind in ("noise", "encoder") else pytest.param(kind, marks=pytest.mark.slow) for kind in BLOCKS]
+)
 def test_random_numbers_are_new_in_each_pass_and_the_same_on_every_mesh(group: Group, kind: str) -> None:
     """With 4 ranks, the second mesh has two replicas."""
     expected = train(*in_stages(group, make(BLOCKS[kind]), micro_batches=6))
@@ -100,7 +102,7 @@ def test_random_numbers_are_new_in_each_pass_and_the_same_on_every_mesh(group: G
     assert not torch.equal(predict(model, samples()), predict(model, samples()))
 
 
-@pytest.mark.parametrize("kind", ["shared", "encoder"])
+@pytest.mark.parametrize("kind", ["shared", pytest.param("encoder", marks=pytest.mark.slow)])
 def test_so_are_those_of_a_module_that_does_not_list_its_blocks(group: Group, kind: str) -> None:
     def losses(**options: Any) -> list[float]:
         return train(*in_stages(group, Unlisted(make(BLOCKS[kind])), example_inputs=samples(2), **options))
