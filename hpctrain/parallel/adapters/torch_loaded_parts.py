@@ -78,7 +78,7 @@ def check_model_parts(
     ]
 
     def check_stage() -> None:
-        if missing := [name for name in own if name not in state]:
+        if missing := [name for name, x in own.items() if name not in state and isinstance(x, torch.nn.Parameter)]:
             raise ModelError(
                 f'model.load_state_dict(): the state has no "{missing[0]}", like that of another stage. {SAVE_WHOLE}'
             )

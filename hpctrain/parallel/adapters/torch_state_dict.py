@@ -159,6 +159,9 @@ class TorchStateDict:
         """Writes into the existing parameters and buffers."""
         for tensor in filter(self._weights.__contains__, self._local):
             tensor.copy_(self._weights[tensor])
+        for tensor, values in self._weights.items():  # every stage computes with the buffers that are in no block
+            if type(tensor) is torch.Tensor and tensor.shape == values.shape:
+                tensor.copy_(values)
         states = {}
         for optimizer, owner, (state, groups) in zip(self._optimizers, self._owners, self._of_optimizers, strict=True):
             for group, loaded in zip(optimizer.param_groups, groups, strict=True):

@@ -55,10 +55,12 @@ class LoopStage:
     def take_over(self) -> None:
         """From now on the module refuses what needs the weights of other stages."""
         module: Any = uncompiled(self.module)
+        own = {*self.model.buffers()}
+        beside = frozenset(name for name, buffer in module.named_buffers() if buffer not in own)
         self._hooks = [
             module.register_forward_pre_hook(refuse_call, prepend=True),
             module._register_state_dict_hook(_only_own),
-            module.register_load_state_dict_post_hook(_others_not_missing),
+            module.register_load_state_dict_post_hook(partial(_others_not_missing, beside)),
         ]
 
     def check_modes(self) -> None:
@@ -192,10 +194,10 @@ def _only_own(module: torch.nn.Module, state: dict[str, Any], prefix: str, _: An
     return own
 
 
-def _others_not_missing(module: torch.nn.Module, keys: Any) -> None:
-    """A stage may load what it has saved."""
+def _others_not_missing(beside: frozenset[str], module: torch.nn.Module, keys: Any) -> None:
+    """A stage may load what it has saved. `beside`: buffers that other stages save."""
     named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
-    others = {name for name, tensor in named if isinstance(tensor, OfOtherStage)}
+    others = {name for name, tensor in named if isinstance(tensor, OfOtherStage) or name in beside}
     others |= {f"_orig_mod.{name}" for name in others}  # as a wrapper of torch.compile calls them
     keys.missing_keys[:] = [key for key in keys.missing_keys if key not in others]
 
