@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import isfinite
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -27,8 +27,6 @@ Description = Mapping[tuple[str, str], str]
 """By subject and property, the text after "is": ("head.weight", "shape") has "(10, 64)"."""
 
 Fact = tuple[tuple[str, str], str]
-
-T = TypeVar("T")
 
 _DRIFT = 1e-10  # square of the relative difference of weights that different processors may have computed
 _MOST_SAMPLES = 1024
@@ -66,24 +64,6 @@ def agree(group: Group, describe: Callable[[], Description]) -> None:
         problem = type(first)(f"{named(ranks)}: {first}")
     problem.is_everywhere = True
     raise problem
-
-
-def raise_together(group: Group | None, work: Callable[[], T]) -> T:
-    """The result of `work`; if it raises ModelError on some ranks, all raise that of the first. All ranks, if any."""
-    if group is None:
-        return work()
-    results, message = [], ""
-    try:
-        results.append(work())
-    except ModelError as error:
-        message = str(error)
-    messages = group.comm.gather_objects(message)
-    if first := next(filter(None, messages), ""):
-        ranks = [rank for rank, other in enumerate(messages) if other == first]
-        problem = ModelError(first if len(ranks) == len(messages) else f"{named(ranks)}: {first}")
-        problem.is_everywhere = True
-        raise problem
-    return results[0]
 
 
 def difference(descriptions: Sequence[Description]) -> str:

@@ -126,7 +126,7 @@ def distribute(
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
     divisible: LoopModule | NnLoopModel
     if is_torch(model):
-        from hpctrain.parallel.adapters.torch_loaded_parts import check_optimizer_parts
+        from hpctrain.parallel.loop_state.torch_loaded_parts import check_optimizer_parts
         from hpctrain.parallel.torch_user_module import LoopModule
 
         module: Any = model
@@ -168,7 +168,7 @@ def _keep_state_whole(
     model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]], *, was_whole: bool
 ) -> None:
     if is_torch(model):
-        from hpctrain.parallel.adapters.torch_loop_state import TorchLoopState
+        from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
 
         synchronizer.loop_state = TorchLoopState(model, synchronizer, groups, was_whole=was_whole)
 

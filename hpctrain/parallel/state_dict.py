@@ -9,8 +9,8 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.nn_state_dict import NnStateDict
-from hpctrain.parallel.agreement import raise_together
 from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.raise_together import raise_together
 from hpctrain.parallel.registry import distributed_in
 from hpctrain.parallel.trainable import one_or_more
 

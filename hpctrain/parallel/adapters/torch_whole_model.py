@@ -135,6 +135,9 @@ class WholeModel:
         with synchronizer.loading(), synchronizer.local(), plain():
             own = {tensor: name for name, tensor in self._state.named_tensors()}
             self._state.assign({own[t]: self._part(own[t], values) for t, values in weights.items() if t in own})
+            for tensor in filter(weights.__contains__, self.names):
+                if getattr(tensor, "is_copy", False):  # a buffer of another stage, with which this one computes too
+                    tensor.copy_(weights[tensor])
             for number, optimizer in enumerate(self.optimizers):
                 if optimizer not in states:
                     continue

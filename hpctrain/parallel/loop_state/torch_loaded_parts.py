@@ -20,10 +20,10 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
-from hpctrain.parallel.agreement import raise_together
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.raise_together import raise_together
 from hpctrain.parallel.state import checksum
 from hpctrain.parallel.torch_part import unmarked
 
@@ -83,7 +83,7 @@ def check_model_parts(
                 f'model.load_state_dict(): the state has no "{missing[0]}", like that of another stage. {SAVE_WHOLE}'
             )
 
-    if plan.axes["pipeline"].size > 1:
+    if plan.placement.num_stages > 1:
         given = {name for name in state if name.startswith(prefix) and not name.endswith("_extra_state")}
         if len(own) < len(tensors) and given < tensors.keys() and _is_strict():
             raise_together(plan.world, check_stage)
