@@ -70,7 +70,8 @@ class TensorPart(torch.Tensor):
     def unmark(cls, tensor: torch.Tensor, *attributes: str) -> None:
         """Undo `mark`, and delete these attributes."""
         if isinstance(tensor, cls):
-            tensor.__class__ = _marked_class(tensor._own_class, tuple(m for m in tensor._marks if m is not cls))
+            others = tuple(mark for mark in tensor._marks if mark is not cls)
+            tensor.__class__ = _marked_class(tensor._own_class, others)  # type: ignore[assignment]
         for attribute in attributes:
             tensor.__dict__.pop(attribute, None)
 
@@ -133,10 +134,12 @@ def _marked_class(own: type[torch.Tensor], marks: tuple[type[TensorPart], ...]) 
     if not marks:
         return own
     first, *others = sorted(marks, key=lambda mark: -mark.precedence)
-    made = type(first.__name__, (first, *others, own), {"_marks": marks, "_own_class": own, "compute": first.compute})
+    made: Any = type(
+        first.__name__, (first, *others, own), {"_marks": marks, "_own_class": own, "compute": first.compute}
+    )
     if own in _foreach_supported_types:  # or optimizers would update such parameters one by one on a GPU
         _foreach_supported_types.append(made)
-    return made
+    return made  # type: ignore[no-any-return]
 
 
 def on_plain_tensors(function: Callable[P, T]) -> Callable[P, T]:

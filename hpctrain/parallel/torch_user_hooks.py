@@ -19,7 +19,7 @@ import torch
 from torch.nn.modules import module as torch_module
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_autograd import eager, eager_frame
+from hpctrain.nn.torch_autograd import eager, eager_frame, is_transformed
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor
 
 Path = tuple[Any, ...]
@@ -109,6 +109,12 @@ def counting_changes() -> Iterator[None]:
         yield
 
 
+def shares_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """False for tensors without memory of their own: sparse ones, and those in a transform of `torch.func`."""
+    has_memory = not is_transformed() and first.layout == second.layout == torch.strided
+    return has_memory and torch._C._is_alias_of(first, second)  # type: ignore[attr-defined]
+
+
 class ShownTensors:
     """The whole tensors that hooks have got in a pass, and may have kept."""
 
@@ -125,7 +131,7 @@ class ShownTensors:
         """As in one process, they get what later layers have changed in place. All ranks."""
         shown, self._shown = self._shown, []
         for whole, own, version, conversion in () if has_raised else reversed(shown):
-            if own._version != version and not torch._C._is_alias_of(whole, own):
+            if own._version != version and not shares_memory(whole, own):
                 whole.copy_(conversion.whole(own))
 
 
@@ -203,7 +209,7 @@ class HookedCall:
         args, kwargs = inputs["in"]
         outputs = {"out": forward(*args, **kwargs)}
         for original, own, version in taken:
-            if own._version != version and not torch._C._is_alias_of(original, own):  # as by ReLU(inplace=True)
+            if own._version != version and not shares_memory(original, own):  # as by ReLU(inplace=True)
                 original.copy_(own)
         self._of_outputs = self.conversions(outputs)
         return self.to_whole(outputs, self._of_outputs)["out"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any, NoReturn
 
 import numpy as np
@@ -42,7 +43,7 @@ def compute_hooked(model: torch.nn.Module, groups: Sequence[Group], mode: RowsMo
     if not any(hooked):
         return forward()
     this = _Pass(mode, ShownTensors())
-    calls = [_RowsCall(*named, this) for named, is_hooked in zip(modules, hooked, strict=True) if is_hooked]
+    calls = [_RowsCall(name, module, this) for name, module in compress(modules, hooked)]
     try:
         outputs = forward()
         this.shown.end_pass()

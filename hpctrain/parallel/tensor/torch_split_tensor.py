@@ -22,7 +22,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed, unmarked
-from hpctrain.parallel.torch_user_hooks import is_users
+from hpctrain.parallel.torch_user_hooks import is_users, shares_memory
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _SHAPES = frozenset({"__len__", "nbytes", "nelement", "numel", "shape", "size", "stride"})
@@ -115,7 +115,7 @@ class SplitTensor(TensorPart):
         if is_first and name == "__deepcopy__":
             return self._copy(args[1])
         if is_first and name == "__reduce_ex__":
-            return self._like(self.gathered("torch.save()").detach()).__reduce_ex__(args[1])
+            return self._like(self.gathered("torch.save()").detach()).__reduce_ex__(args[1])  # type: ignore[no-untyped-call]
         if name == "__format__":
             return repr(self)
         if name in _WITHOUT_VALUES or name in _CONVERSIONS:
@@ -287,7 +287,7 @@ def _on_wholes(func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[
         if id(x) in originals:
             return originals[id(x)]
         for viewed in wholes.values():
-            if not isinstance(x, TensorPart) and torch._C._is_alias_of(x, viewed[1]):
+            if not isinstance(x, TensorPart) and shares_memory(x, viewed[1]):
                 SplitView.mark(x, _viewed=viewed)
         return x
 
@@ -302,7 +302,7 @@ def _keep_changes(
     name: str, split: SplitTensor, whole: torch.Tensor, given: torch.Tensor, changed: torch.Tensor
 ) -> None:
     """A function got `changed`, in the memory of `whole`, instead of `given`."""
-    if changed.shape != given.shape or not torch._C._is_alias_of(changed, whole):
+    if changed.shape != given.shape or not shares_memory(changed, whole):
         split.refuse(f"{name}()")
     own = split._cut.take(whole, name)
     with plain():

@@ -206,7 +206,7 @@ class WholeModule:
             for key, child in layer._modules.items()
             if child in divided_calls
         ]
-        self._hooks = [layer.register_load_state_dict_pre_hook(_load) for layer in {w.layer for w in weights}]
+        self._hooks = [layer.register_load_state_dict_pre_hook(_load) for layer in {w.layer for w in weights}]  # type: ignore[no-untyped-call]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> WholeModule:
         """For a copy of the module, which has the same ranks."""

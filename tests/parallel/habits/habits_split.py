@@ -291,3 +291,15 @@ def compile_step_with_penalty(model, optimizer, loop):
         optimizer.zero_grad()
         loss_of(x, y).backward()
         optimizer.step()
+
+
+@habit(works=with_calls)
+def weights_and_hooks_in_transform(model, optimizer, loop):
+    """`vmap(grad(...))` by the inputs, of a loss with a hidden weight and a hooked activation."""
+    kept = []
+    model.blocks[0].up.register_forward_hook(lambda _, __, output: kept.append(output))
+
+    def loss_of(x):
+        return model(x).square().sum() + (kept.pop() @ model.blocks[0].down.weight.T).logsumexp(-1).sum()
+
+    loop.note(torch.func.vmap(torch.func.grad(loss_of))(loop.batch()[0][:2]), "gradients")
