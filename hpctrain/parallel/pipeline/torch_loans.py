@@ -35,7 +35,7 @@ _ASK, _ANSWER, _VALUES = range(3)  # tags
 _NO_MORE = -1
 
 
-class _Held(NamedTuple):
+class _StageTensor(NamedTuple):
     """A parameter or buffer as the ranks of its stage have it; `parts`: if ranks of the tensor axis divide it."""
 
     shape: tuple[int, ...]
@@ -61,7 +61,7 @@ class Loans:
         own = {**self._parameters, **dict(stage.named_buffers())}
         self._own_names = [*own]
         with plain():
-            held = {name: _Held(tuple(x.shape), x.dtype, plan.parts.get(name)) for name, x in own.items()}
+            held = {name: _StageTensor(tuple(x.shape), x.dtype, plan.parts.get(name)) for name, x in own.items()}
         self._of_stages = self._comm.gather_objects(held)
         self.borrowed: list[torch.Tensor] = []
         self.gradients: dict[str, torch.Tensor] = {}

@@ -115,7 +115,7 @@ def refuse_mixing(chunk: ModuleChunk) -> None:
                     if torch.equal(before, random_state(some)):  # otherwise the pass itself names the layer
                         check_alone(type(module).__name__, *outputs)
 
-    chunk.forward = first_pass  # type: ignore[method-assign]
+    chunk.forward = first_pass
 
 
 def _first_samples(number: int, tensor: torch.Tensor) -> torch.Tensor:

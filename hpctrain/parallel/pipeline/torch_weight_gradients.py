@@ -115,7 +115,7 @@ class WeightGradients:
 
         Raises ModelError for activations that reentrant checkpoints compute again, which would add gradients too early.
         """
-        parameters = [parameter for _, parameter in self._named if parameter.requires_grad]
+        parameters: list[torch.Tensor] = [parameter for _, parameter in self._named if parameter.requires_grad]
         parameters += self.borrowed
         half = self._under_way = WeightHalf()
         leaves = [inputs] if inputs is not None and inputs.requires_grad else []
