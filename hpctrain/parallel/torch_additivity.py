@@ -153,7 +153,8 @@ class _Groups:
                 blocks = [range(length)[block(length, self._num_samples, sample)] for sample in samples]
                 rows = [(row, k) for k, of_sample in enumerate(blocks) for row in of_sample]
             # An index, because ranks may have the logits of some classes only.
-            selected = tensor[(*before, [row for row, _ in rows])]
+            index: Any = (*before, [row for row, _ in rows])
+            selected = tensor[index]
             if change and type(selected) is torch.Tensor:
                 second: Any = (*before, [place for place, (_, k) in enumerate(rows) if k >= num_kept])
                 if number in self._targets and not tensor.is_complex():
