@@ -308,7 +308,7 @@ class LoopModule(UserModule):
         if self.stage:
             unkey_dropout(self._module)
             self.stage.take_over()
-        if self._layers:
+        if self._layers and self._axes.tensor.size > 1:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
         if self._samples:
             self._samples.take_over()

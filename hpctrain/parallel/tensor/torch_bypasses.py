@@ -16,7 +16,7 @@ _wrap_for_grad = eager_transforms._wrap_tensor_for_grad
 def close_bypasses() -> None:
     """Replace both functions of torch in this process. They do the same as before for all other tensors."""
     watch_assignments(SplitTensor, lambda tensor: tensor._label)
-    eager_transforms._wrap_tensor_for_grad = _wrap_whole_for_grad
+    eager_transforms._wrap_tensor_for_grad = _wrap_whole_for_grad  # type: ignore[assignment]
 
 
 def _wrap_whole_for_grad(value: Any, level: int) -> Any:

@@ -45,7 +45,7 @@ Layouts = Mapping[str, Mapping[Path, Collection[Layout]]]
 
 
 @dataclass
-class _Seen:
+class _Activation:
     values: torch.Tensor
     gradient_norm: float = 0.0
 
@@ -57,7 +57,7 @@ class _Seen:
 class Activations:
     """Those of one pass, by the name of a module and the place of a tensor, for each call."""
 
-    seen: dict[tuple[str, Path], list[_Seen]] = field(default_factory=lambda: defaultdict(list))
+    seen: dict[tuple[str, Path], list[_Activation]] = field(default_factory=lambda: defaultdict(list))
 
     def record(self, model: torch.nn.Module, forward: Callable[[], Any]) -> Any:
         """The result of `forward`. Leaves hooks, for `unchanged` to remove."""
@@ -81,7 +81,7 @@ class Activations:
             return
         with plain():
             for path, tensor in by_path(nest):
-                seen = _Seen(tensor.detach().clone())
+                seen = _Activation(tensor.detach().clone())
                 self.seen[name, path].append(seen)
                 if tensor.grad_fn is not None:
                     tensor.register_hook(seen.take_gradient)  # type: ignore[no-untyped-call]
@@ -96,7 +96,9 @@ class Activations:
         return dict(found)
 
 
-def _layout(own: _Seen, whole: _Seen, axis: TensorAxis, side_by_side: Collection[int], rounding: float) -> Layout:
+def _layout(
+    own: _Activation, whole: _Activation, axis: TensorAxis, side_by_side: Collection[int], rounding: float
+) -> Layout:
     if is_same(own.values, whole.values):
         is_complete = isclose(own.gradient_norm, whole.gradient_norm, rel_tol=1e-8, abs_tol=rounding)
         return WHOLE if is_complete else USED_IN_PARTS

@@ -277,8 +277,6 @@ class PlacedLayers:
     def take_over(self, chunks: Sequence[torch.nn.Module] = ()) -> None:
         """From now on weights and activations look whole to the user's loop. `chunks`: of a stage. After `place`."""
         self._chunks = chunks
-        if self.axis.size == 1:
-            return
         counted = [name for name, placement in self.placements.items() if isinstance(placement, Divided)]
         summed = [name.rpartition(".")[0] for name in self._found.partial]
         placed = [name for name in (*self.placements, *self._dropouts, *summed) if name in self._layers]
