@@ -189,11 +189,11 @@ def test_stages_take_no_samples_instead(group: Group) -> None:
     model, _ = hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)
     with pytest.raises(ModelError, match=r"compute each step together.*without samples"), hpctrain.uneven(model):
         pass
-    before = [parameter.detach().clone() for parameter in model.parameters()]
+    before = [weights.clone() for weights in model.state_dict().values()]
     loss = partial(torch.nn.functional.mse_loss, reduction="sum")
     assert hpctrain.forward_backward(model, loss, torch.ones(0, 3), torch.ones(0, 3)) == 0
     optimizer.step()
-    assert all(map(torch.equal, model.parameters(), before))
+    assert all(map(torch.equal, model.state_dict().values(), before))
 
 
 def test_a_step_is_one_backward_pass(group: Group) -> None:
