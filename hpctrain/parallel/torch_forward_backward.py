@@ -133,7 +133,7 @@ def _compute(
                 synchronizer.drop_pass()
             raise
         step.cancel()
-        failure = error
+        failure = stage.explained(error) if stage else error
     has_borrowed = bool(stage and stage.has_borrowed)
     mine = np.array([step.sums().metrics["loss"], bool(user_loss.refusal), chunks.has_drawn(), has_borrowed])
     total = _sum_of_stages(synchronizer, mine, failure) if in_stages else plan.world.all_reduce(mine, Op.SUM)

@@ -15,7 +15,7 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.collectives.group import Group
-from hpctrain.errors import ModelError
+from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
 from hpctrain.parallel.pipeline.torch_loans import Loans
@@ -24,7 +24,7 @@ from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_d
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.torch_part import plain
+from hpctrain.parallel.torch_part import TensorPart, plain
 
 
 class LoopStage:
@@ -75,6 +75,23 @@ class LoopStage:
             self._loans = Loans(self.model, plan)
             self.weight_gradients.borrowed = self._loans.borrowed
         return self._loans.step()
+
+    def explained(self, error: Exception) -> Exception:
+        """A ModelError for the errors of a loss that uses what a hook has kept in another chunk; else `error`."""
+        if isinstance(error, HpctrainError) or not (isinstance(error, LookupError) or "a second time" in str(error)):
+            return error
+        in_one_pass = {*self.model.modules()} if len(self.chunks) == 1 else set()
+        for name, layer in self.module.named_modules():
+            hooks = (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values())
+            homes = (str(getattr(getattr(hook, "func", hook), "__module__", "")) for hook in hooks)
+            if name and layer not in in_one_pass and any(not home.startswith(("hpctrain", "torch")) for home in homes):
+                explained = ModelError(
+                    f'"{name}" has a hook, and loss_fn cannot use what hooks keep in earlier parts of a pipeline: '
+                    f"return these activations from forward(). The step has raised {type(error).__name__}: {error}"
+                )
+                explained.__cause__ = error
+                return explained
+        return error
 
     @property
     def has_borrowed(self) -> bool:
@@ -167,6 +184,15 @@ class _StageState(OrderedDict[str, Any]):
         if key in getattr(self, "of_others", ()):
             raise _OfOtherStageError(self.of_others[key].refusal("state_dict()[...]"))
         raise KeyError(key)
+
+    def keys(self) -> Any:
+        """`load_state_dict` begins with this; torch's own error about missing keys would not say where they are."""
+        frame = sys._getframe(1)
+        if frame.f_code is torch.nn.Module.load_state_dict.__code__ and frame.f_locals["strict"]:
+            for key, parameter in frame.f_locals["self"].named_parameters():
+                if key in getattr(self, "of_others", ()) and key not in self and not isinstance(parameter, TensorPart):
+                    self.of_others[key].refuse("load_state_dict() of a whole model")
+        return super().keys()
 
     def __reduce__(self) -> Any:
         attributes = {name: value for name, value in vars(self).items() if name != "of_others"}
