@@ -165,7 +165,9 @@ def hook_before_in_place(model, optimizer, loop):
     model.blocks[0].activation.register_forward_pre_hook(lambda _, inputs: kept.append(inputs[0]))
     x, y = loop.on_every_replica(loop.batch())
     loop.backward(lambda outputs, targets: (outputs - targets).square().sum(), x, y)
-    loop.note([activation.mean() for activation in kept], "means")
+    sizes = [activation.detach().norm(dim=-1).mean().item() for activation in kept]
+    sizes = [size for each in loop.from_all_ranks(sizes) for size in each]  # one stage has them, for each micro-batch
+    loop.note(torch.tensor(sizes).view(-1, 2).mean(0), "sizes")
     optimizer.step()
 
 
