@@ -24,7 +24,7 @@ _ROUNDING = {2: 0.05, 4: 1e-4, 8: 1e-9}  # relative tolerance of a sum, by the b
 
 
 @dataclass(frozen=True)
-class Finding:
+class AdditivityResult:
     """The result of a test.
 
     Attributes:
@@ -42,7 +42,7 @@ class Finding:
 @torch.no_grad()
 def check_additivity(
     evaluate: Evaluate, tensors: Sequence[torch.Tensor | None], targets: range, num_samples: int
-) -> Finding | None:
+) -> AdditivityResult | None:
     """Compare the losses of two groups of samples with that of both. None if `evaluate` raises an exception.
 
     `tensors`: with `num_samples` samples each; None for those that the loss does not use. Those numbered `targets` have
@@ -103,7 +103,7 @@ class _Groups:
         self._evaluate, self._tensors, self._cuts = evaluate, tensors, cuts
         self._targets, self._num_samples = targets, num_samples
 
-    def test(self) -> Finding | None:
+    def test(self) -> AdditivityResult | None:
         size = (self._num_samples + 1) // 2  # so two groups need no more memory than the loss itself
         first, last = [*range(size)], [*range(self._num_samples - size, self._num_samples)]
         alone, doubled = self._compute(first), self._compute(first, first)
@@ -113,7 +113,7 @@ class _Groups:
         rounding = max((_ROUNDING.get(x.itemsize, 0.05) for x in used if x.is_floating_point()), default=1e-9)
         once, twice = alone[0], doubled[0]
         if _differ(once, once, twice, rounding):
-            return Finding(f"{once:.6g} for some samples, and {twice:.6g} when each was used twice")
+            return AdditivityResult(f"{once:.6g} for some samples, and {twice:.6g} when each was used twice")
         is_linear = len(alone[1]) > 1 and all(
             _has_doubled(*x, rounding) for x in zip(alone[1], doubled[1], strict=False)
         )
@@ -123,8 +123,10 @@ class _Groups:
         for change in (*changes, *(() if is_linear and changes else (_some_lowest, _highest_lowest))):
             other, both = self._compute([], last, change), self._compute(first, last, change)
             if other and both and _differ(once, other[0], both[0], rounding):
-                return Finding(f"{once:.6g} and {other[0]:.6g} for two groups of samples, and {both[0]:.6g} for both")
-        return Finding(is_conclusive=bool(once) and isfinite(once), is_linear=is_linear)
+                return AdditivityResult(
+                    f"{once:.6g} and {other[0]:.6g} for two groups of samples, and {both[0]:.6g} for both"
+                )
+        return AdditivityResult(is_conclusive=bool(once) and isfinite(once), is_linear=is_linear)
 
     def _compute(
         self, first: Sequence[int], second: Sequence[int] = (), change: _Change | None = None

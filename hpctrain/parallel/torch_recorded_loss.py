@@ -52,7 +52,7 @@ _CONSTANT = _Result(-1, 0)
 
 
 @dataclass(slots=True)
-class _Call:
+class _TorchCall:
     """A call of a function of torch, with `_Result`s for tensors of earlier calls. No `func`: one of the given tensors.
 
     Attributes:
@@ -84,7 +84,7 @@ class LossRecorder(TorchFunctionMode):
         super().__init__()
         self.given: list[torch.Tensor] = []
         self._num_samples = num_samples
-        self._calls: list[_Call] = []
+        self._calls: list[_TorchCall] = []
         self._results: dict[int, tuple[ref[torch.Tensor], _Result]] = {}  # by id; weak, so that memory is freed
         self._read: set[int] | None = None  # whole numbers that Python has read; None: it has read nothing
         for tensor in tensors_in(arguments):
@@ -131,13 +131,13 @@ class LossRecorder(TorchFunctionMode):
         for position, tensor in enumerate(results):
             self._results[id(tensor)] = ref(tensor), _Result(len(self._calls), position)
         self._calls.append(
-            _Call(func, full_name, given[0], given[1], of_samples, earlier, self._read is not None, derived)
+            _TorchCall(func, full_name, given[0], given[1], of_samples, earlier, self._read is not None, derived)
         )
 
     def _add_given(self, tensor: torch.Tensor) -> _Result:
         found = _Result(len(self._calls), 0)
         self._results[id(tensor)] = ref(tensor), found
-        self._calls.append(_Call(None, "", (len(self.given),), {}, of_samples=True))
+        self._calls.append(_TorchCall(None, "", (len(self.given),), {}, of_samples=True))
         self.given.append(tensor)
         return found
 
@@ -183,7 +183,7 @@ class RecordedLoss:
         used: numbers of the tensors in `LossRecorder.given` that it depends on.
     """
 
-    def __init__(self, calls: Mapping[int, _Call], result: Any, num_samples: int) -> None:
+    def __init__(self, calls: Mapping[int, _TorchCall], result: Any, num_samples: int) -> None:
         self._calls, self._result, self._num_samples = calls, result, num_samples
         self.used = [call.args[0] for call in calls.values() if call.func is None]
 
@@ -228,7 +228,7 @@ class RecordedLoss:
         of_samples = [tensor for number, made in results.items() if self._calls[number].of_samples for tensor in made]
         return value_of(self._result), of_samples
 
-    def _resized(self, call: _Call, args: Sequence[Any], num_samples: int) -> list[Any]:
+    def _resized(self, call: _TorchCall, args: Sequence[Any], num_samples: int) -> list[Any]:
         own = self._num_samples
 
         def scaled(number: Any) -> Any:

@@ -16,7 +16,7 @@ import torch
 
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
-from hpctrain.parallel.torch_additivity import Finding, check_additivity
+from hpctrain.parallel.torch_additivity import AdditivityResult, check_additivity
 from hpctrain.parallel.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -113,7 +113,7 @@ class UserLoss:
         loss = self._compute(*each_tensor(arguments, lambda _: next(left)))
         return loss, [loss]
 
-    def _conclude(self, found: Finding | None, kind: Hashable, *, replays_agree: bool) -> None:
+    def _conclude(self, found: AdditivityResult | None, kind: Hashable, *, replays_agree: bool) -> None:
         if found is None:
             self._called[kind] = False
             warnings.warn(

@@ -70,7 +70,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 def test_settings_are_settings(page: Path) -> None:
     sections = {name: field.default for name, field in Job.model_fields.items()}
     named = re.compile(rf"(?<![\w./-])({'|'.join(sections)})\.([a-z]\w*)(?![\w.(])")
-    files = {"md", "py", "toml", "json", "safetensors"}
+    files = {"md", "py", "toml", "json", "safetensors", "state"}  # the last one is torch's `optimizer.state`
     for text in code(page):
         for section, key in named.findall(text):
             assert key in {*type(sections[section]).model_fields, *files}, f"{page}: {section}.{key}"

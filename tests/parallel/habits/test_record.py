@@ -35,5 +35,5 @@ def test_nothing_that_must_work_is_recorded_as_refused() -> None:
 )
 def test_a_difference_is_found(other: Result) -> None:
     expected = Result([("loss", 1.0)], {"weight": torch.ones(2)})
-    assert not [*differences(expected, expected)]
-    assert [*differences(other, expected)]
+    assert not any(differences(expected, expected))
+    assert any(differences(other, expected))

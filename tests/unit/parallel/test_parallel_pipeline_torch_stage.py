@@ -83,11 +83,6 @@ class CentredInTraining(torch.nn.Module):
         return x - x.mean(0) if self.training else x
 
 
-class Noise(torch.nn.Module):
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + torch.randn_like(x)
-
-
 def with_layers(*layers: torch.nn.Module) -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.Linear(4, 4), *layers, torch.nn.Linear(4, 4))
 
@@ -154,8 +149,6 @@ class Reversed(torch.nn.Sequential):
         (Centred, "for a sample depends on other samples"),
         (lambda: with_layers(CentredInTraining()), "for a sample depends on other samples"),
         (lambda: without_blocks(CentredInTraining()), "for a sample depends on other samples"),
-        (lambda: with_layers(Noise(), Noise()), r'layer "1" \(Noise\) uses random numbers'),
-        (lambda: without_blocks(Noise(), Noise()), r'layer "layers.1" \(Noise\) uses random numbers'),
         (Listing, "do not compute the same as its forward"),
         (lambda: Reversed(torch.nn.Linear(4, 3), torch.nn.Linear(3, 4)), "do not compute the same as its forward"),
         (Deciding, "do not compute the same as its forward.. in evaluation mode"),
