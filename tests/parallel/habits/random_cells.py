@@ -10,7 +10,7 @@ from random import Random
 import numpy as np
 from torch import nn
 
-from habits import habits_derivatives, habits_layers, habits_reported_models
+from habits import habits_derivatives, habits_layers, habits_reported_models, refusals
 from habits.cells import NODES, Cell, oracle
 from habits.habit import all_habits
 from habits.meshes import MESHES, Mesh
@@ -69,6 +69,9 @@ def random_cell(seed: int) -> Cell:
             settings={"bucket_bytes": random.choice((64, 2000, 2**22)), "micro_batches": random.choice((2, 4))},
             sources=(habit.name, kind, *blocks),
         )
+        cell = Cell(combined, mesh_of(seed), width, nodes)
+        if cell.is_in(refusals.read(refusals.ON_SOME_RANKS)):
+            continue
         with suppress(Exception):  # torch does not combine all, e.g. `vmap` and `checkpoint`
             oracle(combined, "tiny")
-            return Cell(combined, mesh_of(seed), width, nodes)
+            return cell

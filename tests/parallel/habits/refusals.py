@@ -20,8 +20,6 @@ Pairs = set[tuple[str, str]]
 
 REFUSED = Path(__file__).with_name("refused.txt")
 ON_SOME_RANKS = Path(__file__).with_name("refused_on_some_ranks.txt")
-OPEN = Path(__file__).with_name("open_cells.txt")
-"""Known to be wrong, and left out of the tests."""
 PAGE = Path(__file__).parents[3] / "docs" / "habits.md"
 _HEAD = "| habit | refused with |\n| --- | --- |\n"
 

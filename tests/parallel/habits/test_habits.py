@@ -16,22 +16,24 @@ from habits.habit import Habit, all_habits
 from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
-REFUSED, OPEN = refusals.read(refusals.REFUSED), refusals.read(refusals.OPEN) | refusals.read(refusals.ON_SOME_RANKS)
+REFUSED, ON_SOME_RANKS = refusals.read(refusals.REFUSED), refusals.read(refusals.ON_SOME_RANKS)
 SEED = 0
 
 
 def cells(habit: Habit) -> list[Cell]:
-    return [cell for cell in cells_of([habit]) if not cell.is_in(OPEN)]
+    """Without those that end a job: tests/system/parallel/test_habit_survey.py runs them."""
+    return [cell for cell in cells_of([habit]) if not cell.is_in(ON_SOME_RANKS)]
 
 
 def share() -> list[Cell]:
-    """A cell of each habit, more often a cheap one. It stays the same when habits are added."""
+    """A cell of about every third habit, more often a cheap one. It stays the same when habits are added."""
     chosen = []
     for habit in all_habits().values():
-        if candidates := cells(habit):
-            weights = [(1 if cell.width == "wide" else 4) * (1 if cell.mesh.ranks == 4 else 4) for cell in candidates]
-            chosen += Random(f"{SEED} {habit.name}").choices(candidates, weights)
-    return chosen
+        random, candidates = Random(f"{SEED} {habit.name}"), cells_of([habit])
+        weights = [(1 if cell.width == "wide" else 4) * (1 if cell.mesh.ranks == 4 else 4) for cell in candidates]
+        if random.random() < 1 / 3 and "compile" not in habit.name:  # the compiler takes seconds to start
+            chosen += random.choices(candidates, weights)
+    return [cell for cell in chosen if not cell.is_in(ON_SOME_RANKS)]
 
 
 def on(ranks: int, value: object, name: str, *marks: Any) -> Any:
@@ -59,7 +61,7 @@ def check(cell: Cell, group: Group) -> None:
 
 
 @pytest.mark.parametrize("cell", [on(cell.mesh.ranks, cell, str(cell)) for cell in share()])
-def test_a_cell_of_each_habit(group: Group, cell: Cell) -> None:
+def test_a_share_of_the_cells(group: Group, cell: Cell) -> None:
     check(cell, group)
 
 
@@ -79,5 +81,4 @@ def test_all_cells(group: Group, habit: Habit) -> None:
 )
 def test_random_modules(group: Group, seed: int) -> None:
     """Run one alone with `python tests/parallel/habits --random SEED`."""
-    if not (cell := random_cell(seed)).is_in(OPEN):
-        check(cell, group)
+    check(random_cell(seed), group)
