@@ -336,7 +336,7 @@ class PlacedLayers:
             layer = self._layers[name]
             if is_attention(layer) and isinstance(placement, Divided):
                 self._undo.append(split_heads(layer, self.axis))
-                self._undo.append(layer.register_forward_pre_hook(lambda *_: None).remove)  # as below
+                self._undo.append(layer.register_forward_pre_hook(_NoFastPath()).remove)  # as below
             elif isinstance(placement, Divided):
                 for attribute in placement.attributes:
                     number = getattr(layer, attribute)
@@ -351,7 +351,7 @@ class PlacedLayers:
                 gathers = getattr(placement, "gather", False)
                 self._convert(name, partial(_take, self._matrices[name], self.axis, inputs, outputs, gathers))
                 # torch.nn.TransformerEncoderLayer evaluates the weights of layers without hooks itself, not by them.
-                self._undo.append(layer.register_forward_pre_hook(lambda *_: None).remove)
+                self._undo.append(layer.register_forward_pre_hook(_NoFastPath()).remove)
                 if self._ranks and isinstance(placement, Column) and placement.for_loss:
                     classes = SplitClasses(self.axis, outputs.ranges[0], outputs.length)
                     last = outermost(name, self._layers)
@@ -414,6 +414,19 @@ class _SameSamples:
         self.layers.agree(*given)
 
     def __deepcopy__(self, memo: object) -> _SameSamples:
+        return self
+
+    def __reduce__(self) -> NoReturn:
+        refuse_pickle()
+
+
+class _NoFastPath:
+    """A pre-hook that does nothing, but keeps torch from computing with the weights of a layer without calling it."""
+
+    def __call__(self, *_: Any) -> None:
+        pass
+
+    def __deepcopy__(self, memo: object) -> _NoFastPath:
         return self
 
     def __reduce__(self) -> NoReturn:
