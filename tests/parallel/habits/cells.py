@@ -104,7 +104,8 @@ class CellRun:
     def __init__(self, cell: Cell, group: Group) -> None:
         comm = group.comm.split(0, group.rank)  # messages that a refusal leaves behind reach no other cell
         # Nodes of ranks 0, 3 and 1, 2: both axes of a mesh of four ranks go between them.
-        self._group = Group(_TwoNodes(comm, (group.rank + 1) // 2 % 2) if cell.nodes == "two_nodes" else comm)
+        comm = _TwoNodes(comm, (group.rank + 1) // 2 % 2) if cell.nodes == "two_nodes" else comm
+        self._group = Group(comm, recorder=group.calls.recorder)  # from which hpctrain finds deadlocks
         self._cell, self._loop = cell, MeshLoop(cell.habit, WIDTHS[cell.width], cell.mesh, self._group)
 
     def difference(self) -> str:

@@ -36,8 +36,10 @@ from habits.habit import all_habits
 from habits.networks import WIDTHS
 from habits.random_cells import random_cell
 from hpctrain.comm.local.memory import LocalProcess, create
+from hpctrain.errors import DeadlockError
 from hpctrain.launch.environment import with_local_process
 from hpctrain.launch.local_launch import _PR_SET_PDEATHSIG
+from hpctrain.launch.world import join
 
 _CELLS_OF_A_LAUNCH = 50
 _SECONDS_FOR_THE_OTHERS = 2.0  # to raise an error too
@@ -65,9 +67,16 @@ def _serve(cells: Sequence[Cell], process: LocalProcess, pipe: Connection) -> No
     """A rank: gets the number of a cell, answers, and closes the cell when all have answered."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # one that hangs would outlive the survey
     os.environ.update(with_local_process(process))
-    world = hpctrain.init()
+    world = join()
+
+    def report(stall: BaseException) -> None:
+        """In a job, this error would end all ranks."""
+        if isinstance(stall, DeadlockError):
+            pipe.send(Outcome("partly", f"DeadlockError: {stall}"))
+
+    world.watchdog.watch_stalls(world.comm, 300.0, report)
     while True:
-        run = CellRun(cells[pipe.recv()], world)
+        run = CellRun(cells[pipe.recv()], world.group)
         pipe.send(_outcome_of(run))
         pipe.recv()
         try:
@@ -125,7 +134,7 @@ class _Launch:
                     answers[rank] = Outcome("crashed", "the process has ended")
                 if answers[rank].kind == "refused":
                     deadline = min(deadline, self._clock() + _SECONDS_FOR_THE_OTHERS)
-            if self._clock() > deadline or any(answer.kind == "crashed" for answer in answers.values()):
+            if self._clock() > deadline or any(answer.kind in ("crashed", "partly") for answer in answers.values()):
                 break
         return _together(answers, self.size)
 
@@ -146,7 +155,7 @@ class _Launch:
 
 def _together(answers: dict[int, Outcome], size: int) -> Outcome:
     """The worst. Ranks without an answer still wait."""
-    for kind in ("crashed", "wrong", "refused"):
+    for kind in ("crashed", "wrong", "partly", "refused"):
         ranks = sorted(rank for rank, answer in answers.items() if answer.kind == kind)
         if ranks:
             rank = min(ranks, key=lambda rank: answers[rank].message.startswith("CommunicationError"))
