@@ -388,6 +388,10 @@ class _SplitCall(HookedCall):
     def _own_inputs(self, args: Any, kwargs: Any) -> Any:
         inputs = {"in": (args, kwargs)}
         if any(type(x) is not torch.Tensor for _, x in by_path(inputs)):
+            with plain():
+                absent = [x for _, x in by_path(inputs) if isinstance(x, TensorPart) and x.is_meta]
+            if absent:  # computed with weights of another stage
+                absent[0].refuse(self.label)
             inputs = each_tensor(inputs, _as_input)
         return self.to_own(inputs, self._of_wholes(inputs))["in"]
 
