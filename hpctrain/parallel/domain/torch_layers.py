@@ -18,6 +18,7 @@ from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.nn.torch_transformer import CausalAttention
 from hpctrain.parallel.domain.nn_attention import OwnHeads
 from hpctrain.parallel.domain.torch_slabs import with_borders
+from hpctrain.parallel.torch_part import unmarked
 
 
 class DomainConv2d(torch.nn.Conv2d):
@@ -98,6 +99,7 @@ class _Convolution(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         x, weight, before, after = ctx.saved_tensors
+        weight = unmarked(weight)  # as in the forward pass, also if the tensor axis has split it
         if not is_ordinary_backward(gradient):
             return *_differentiable_gradients(gradient, x, weight, ctx.axis, ctx.needs_input_grad[:3]), None
         halo, wanted = weight.shape[2] // 2, ctx.needs_input_grad[:2]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -265,15 +265,15 @@ def test_running_statistics_in_32_bits(group: Group, precision: str, dtype: torc
 
 
 @pytest.mark.mpi(min_size=4)
-def test_too_few_heads_for_both_axes_are_refused_before_training(group: Group) -> None:
-    model, _ = create(CASES["gpt"], 0.0)
-    for block in model.blocks:
-        block.num_heads, block.qkv, block.projection = 2, nn.Linear(8, 12).double(), nn.Linear(4, 8).double()
-    before = {name: x.clone() for name, x in model.state_dict().items()}
-    settings: dict[str, Any] = {"placements": CASES["gpt"].placements, "example_inputs": (tokens(2, 20),)}
-    with pytest.raises(hpctrain.ModelError, match=r'"blocks.0", a Block, .* heads, but there are only 1 here'):
-        hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, domain=2, tensor=2, **settings)
-    torch.testing.assert_close({**model.state_dict()}, before, rtol=0, atol=0)
+def test_fewer_heads_than_ranks_on_both_axes(group: Group) -> None:
+    def make(dropout: float) -> nn.Module:
+        model = GPT(dropout)
+        for block in model.blocks:
+            block.num_heads, block.qkv, block.projection = 2, nn.Linear(8, 12), nn.Linear(4, 8)
+        return model
+
+    case = replace(CASES["gpt"], make=make)
+    assert_same(train(group, case, domain=2, tensor=2), train_alone(case))
 
 
 @pytest.mark.mpi(min_size=4)

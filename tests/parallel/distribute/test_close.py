@@ -129,7 +129,7 @@ def test_state_that_servers_have_is_not_saved_as_none(group: Group, consistency:
     model, optimizer = make({"strategy": "parameter_server", "consistency": consistency}, group)
     train(model, optimizer, range(1))
     for call in (optimizer.state_dict, lambda: optimizer.load_state_dict({})):
-        with pytest.raises(hpctrain.ModelError, match=r"the servers have the state .* after hpctrain.close\(model\)"):
+        with pytest.raises(hpctrain.ModelError, match=r"the servers have the state .* Call hpctrain.state_dict"):
             call()
     hpctrain.close(model)
     assert len(optimizer.state_dict()["state"]) == 5

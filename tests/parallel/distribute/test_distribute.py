@@ -257,8 +257,9 @@ def test_what_cannot_be_distributed_is_refused(group: Group) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(hpctrain.ModelError, match="cannot distribute a dict"):
         hpctrain.distribute({}, optimizer, group=group)
+    frozen = make_model().requires_grad_(False)
     with pytest.raises(hpctrain.ModelError, match="nothing to train"):
-        hpctrain.distribute(torch.nn.ReLU(), optimizer, group=group)
+        hpctrain.distribute(frozen, torch.optim.SGD(frozen.parameters()), group=group)
     with pytest.raises(
         hpctrain.SettingsError, match=r'strategy is "allreduce", but must be one of .*did you mean all_reduce'
     ):
