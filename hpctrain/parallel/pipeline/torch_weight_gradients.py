@@ -25,7 +25,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.parallel.domain.torch_slabs import rows_of
-from hpctrain.parallel.torch_part import plain, unmarked
+from hpctrain.parallel.torch_part import TensorPart, plain, unmarked
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""
@@ -220,7 +220,7 @@ def _embedding(
 def _add(layer: Any, weight: torch.Tensor, gradient: torch.Tensor, x: torch.Tensor) -> bool:
     """Add the gradient of a layer's weight to that of earlier passes. Returns whether that was possible."""
     total = weight.grad
-    if total is None or total.dtype != gradient.dtype or weight._backward_hooks:
+    if total is None or isinstance(total, TensorPart) or total.dtype != gradient.dtype or weight._backward_hooks:
         return False
     if not torch.autograd._is_checkpoint_valid() or not is_ordinary_backward(gradient):  # type: ignore[no-untyped-call]
         return False  # `autograd.grad`, or a pass for only some inputs
