@@ -27,7 +27,7 @@ MESHES: dict[str, dict[str, Any]] = {  # each step is that of one process
     "tensor_sharded": {"tensor": 2, "shard": "parameters"},
     "pipeline": {"pipeline": 2},
     "pipeline_sharded": {"pipeline": 2, "shard": "parameters"},
-    "interleaved": {"pipeline": 2, "schedule": "interleaved_1f1b", "micro_batches": 2},
+    "interleaved": {"pipeline": 2, "schedule": "interleaved_1f1b"},
     "pipeline_tensor": {"pipeline": 2, "tensor": 2},
 }
 OWN_WEIGHTS: dict[str, dict[str, Any]] = {
