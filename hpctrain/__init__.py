@@ -38,9 +38,12 @@ if TYPE_CHECKING:
     from hpctrain.parallel.distribute import consensus as consensus
     from hpctrain.parallel.distribute import distribute as distribute
     from hpctrain.parallel.distribute import gradient_norm as gradient_norm
+    from hpctrain.parallel.forward_backward.torch_forward_backward import forward_backward as forward_backward
+    from hpctrain.parallel.forward_backward.torch_forward_backward import replica as replica
+    from hpctrain.parallel.forward_backward.torch_predict import predict as predict
+    from hpctrain.parallel.loop_state.state_dict import load_state_dict as load_state_dict
+    from hpctrain.parallel.loop_state.state_dict import state_dict as state_dict
     from hpctrain.parallel.plan import Plan as Plan
-    from hpctrain.parallel.state_dict import load_state_dict as load_state_dict
-    from hpctrain.parallel.state_dict import state_dict as state_dict
     from hpctrain.parallel.tensor.check_placements import check_placements as check_placements
     from hpctrain.parallel.tensor.placements import classes as classes
     from hpctrain.parallel.tensor.placements import column as column
@@ -49,9 +52,6 @@ if TYPE_CHECKING:
     from hpctrain.parallel.tensor.placements import row as row
     from hpctrain.parallel.tensor.placements import split as split
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
-    from hpctrain.parallel.torch_forward_backward import forward_backward as forward_backward
-    from hpctrain.parallel.torch_forward_backward import replica as replica
-    from hpctrain.parallel.torch_predict import predict as predict
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.trained_model import load_model as load_model
@@ -87,12 +87,12 @@ _HOMES = {
     "consensus": "hpctrain.parallel.distribute",
     "distribute": "hpctrain.parallel.distribute",
     "gradient_norm": "hpctrain.parallel.distribute",
-    "state_dict": "hpctrain.parallel.state_dict",
-    "load_state_dict": "hpctrain.parallel.state_dict",
+    "state_dict": "hpctrain.parallel.loop_state.state_dict",
+    "load_state_dict": "hpctrain.parallel.loop_state.state_dict",
     "check_placements": "hpctrain.parallel.tensor.check_placements",
-    "forward_backward": "hpctrain.parallel.torch_forward_backward",
-    "replica": "hpctrain.parallel.torch_forward_backward",
-    "predict": "hpctrain.parallel.torch_predict",
+    "forward_backward": "hpctrain.parallel.forward_backward.torch_forward_backward",
+    "replica": "hpctrain.parallel.forward_backward.torch_forward_backward",
+    "predict": "hpctrain.parallel.forward_backward.torch_predict",
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "load_model": "hpctrain.train.trained_model",

@@ -14,7 +14,7 @@ from hpctrain.deprecated import warn
 from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.launch.world import init
-from hpctrain.parallel.agreement import Description, agree, describe, describe_settings
+from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.memory import is_torch, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize

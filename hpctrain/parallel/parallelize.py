@@ -14,8 +14,8 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import InputError
 from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.layout.mesh import Mesh
-from hpctrain.parallel.agreement import agree, describe
 from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.checks.agreement import agree, describe
 from hpctrain.parallel.divisible import DivisibleModel, Stage, build_stage
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer

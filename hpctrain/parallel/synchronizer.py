@@ -15,9 +15,10 @@ from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import CommunicationError, HpctrainError, ModelError, SettingsError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.adapters import trainable_of
-from hpctrain.parallel.agreement import OptionAgreement
+from hpctrain.parallel.checks.agreement import OptionAgreement
+from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
+from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
-from hpctrain.parallel.in_step import left_behind, note_failure, require_in_step
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
@@ -35,7 +36,6 @@ from hpctrain.parallel.trainable import (
     one_or_more,
     refuse_pass,
 )
-from hpctrain.parallel.verify import Verification
 from hpctrain.schedules.instructions import Reduce
 
 if TYPE_CHECKING:

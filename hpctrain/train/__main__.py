@@ -145,7 +145,7 @@ def _agree(job: Job, world: World) -> None:
     A node may still see an older version of a job file. Then ranks would train on the wrong samples, or wait for each
     other.
     """
-    from hpctrain.parallel.agreement import agree
+    from hpctrain.parallel.checks.agreement import agree
 
     tables = job.model_dump(exclude={"run": {"device", "threads"}})  # these may differ between ranks
     settings = {(f"{table}.{key}", "value"): repr(its) for table, keys in tables.items() for key, its in keys.items()}

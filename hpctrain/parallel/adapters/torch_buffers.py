@@ -20,7 +20,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.torch_part import plain
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.tracing.torch_snapshot import Stamp
 
 

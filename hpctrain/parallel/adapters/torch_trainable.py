@@ -18,10 +18,11 @@ from torch.utils.checkpoint import CheckpointFunction
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
+from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_graphs
+from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
+from hpctrain.parallel.adapters.gradients.torch_gradients import MissingGradients, gradients_of
+from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
-from hpctrain.parallel.adapters.torch_gradient_graph import attach_graphs
-from hpctrain.parallel.adapters.torch_gradient_hooks import GradientHooks, Terms
-from hpctrain.parallel.adapters.torch_gradients import MissingGradients, gradients_of
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
@@ -35,12 +36,11 @@ from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
 from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs, kept_dtypes
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
-from hpctrain.parallel.adapters.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.parts.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
-from hpctrain.parallel.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
 
 if TYPE_CHECKING:

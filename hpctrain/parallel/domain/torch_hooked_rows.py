@@ -20,10 +20,10 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
-from hpctrain.parallel.in_step import require_in_step
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain
-from hpctrain.parallel.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
+from hpctrain.parallel.parts.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
 from hpctrain.tracing.torch_pytree import tensors_in
 
 _IN_LOSS = (

@@ -18,7 +18,7 @@ from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.nn.torch_transformer import CausalAttention
 from hpctrain.parallel.domain.nn_attention import OwnHeads
 from hpctrain.parallel.domain.torch_slabs import with_borders
-from hpctrain.parallel.torch_part import unmarked
+from hpctrain.parallel.parts.torch_part import unmarked
 
 
 class DomainConv2d(torch.nn.Conv2d):

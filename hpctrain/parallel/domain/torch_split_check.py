@@ -23,10 +23,10 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.without_communication import without_communication
+from hpctrain.parallel.checks.same_samples import check_same_samples
+from hpctrain.parallel.checks.torch_same_samples import checksum
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.domain.torch_split_samples import RowLayout, SplitSamples
-from hpctrain.parallel.same_samples import check_same_samples
-from hpctrain.parallel.torch_same_samples import checksum
 from hpctrain.tracing.torch_deferred_init import standing_in
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (

@@ -27,13 +27,13 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.parallel.checks.torch_same_samples import agree_on
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
-from hpctrain.parallel.torch_same_samples import agree_on
-from hpctrain.parallel.torch_user_hooks import refuse_pickle
+from hpctrain.parallel.parts.torch_user_hooks import refuse_pickle
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 if TYPE_CHECKING:

@@ -1,1 +1,1 @@
-"""Makes the methods of torch for the state of a model and its optimizers work in the loop of a user."""
+"""Saving and loading a model and its optimizers in the loop of a user: `state_dict`, and the methods of torch."""

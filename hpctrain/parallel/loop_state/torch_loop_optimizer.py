@@ -21,10 +21,10 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS
+from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.loop_state.torch_loaded_parts import SAVE_WHOLE, refuse_same_parts
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, give_away
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.raise_together import raise_together
 from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part
 

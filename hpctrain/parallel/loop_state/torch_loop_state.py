@@ -16,11 +16,11 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_state import TorchState
-from hpctrain.parallel.adapters.torch_whole_model import WholeModel, add_state, copied
 from hpctrain.parallel.loop_state.torch_loaded_parts import check_model_parts
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
 from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
+from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.registry import unregister_cut
 

@@ -12,10 +12,10 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, filled, shape_only
-from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 

@@ -28,8 +28,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_dropout import KeyedDropout
+from hpctrain.parallel.checks.torch_same_samples import random_state
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
-from hpctrain.parallel.torch_same_samples import random_state
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 T = TypeVar("T")

@@ -14,8 +14,8 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_other_stages import computing_with
-from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import call_with
 
 _IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)

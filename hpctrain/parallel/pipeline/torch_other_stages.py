@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.tracing.torch_deferred_init import leave_without_memory
 from hpctrain.tracing.torch_init_recorder import exchange
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in

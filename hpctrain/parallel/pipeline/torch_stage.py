@@ -17,14 +17,14 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.collectives.group import Group
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.parts.torch_part import TensorPart, plain
+from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
-from hpctrain.parallel.pipeline.torch_loans import Loans
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, refuse_call, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, take_back
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.torch_part import TensorPart, plain
 
 
 class LoopStage:

@@ -28,7 +28,7 @@ from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Beside, Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.same_samples import check_same_samples
+from hpctrain.parallel.checks.same_samples import check_same_samples
 from hpctrain.parallel.tensor.features import Features, after_attention, require_features
 from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
 from hpctrain.parallel.tensor.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear

@@ -7,8 +7,8 @@ from typing import Any
 from torch._functorch import eager_transforms
 from torch._functorch.pyfunctorch import retrieve_current_functorch_interpreter
 
+from hpctrain.parallel.parts.torch_assignments import watch_assignments
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
-from hpctrain.parallel.torch_assignments import watch_assignments
 
 _wrap_for_grad = eager_transforms._wrap_tensor_for_grad
 

@@ -16,7 +16,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.in_step import require_in_step
+from hpctrain.parallel.checks.lockstep import require_in_step
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 

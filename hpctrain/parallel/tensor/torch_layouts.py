@@ -17,8 +17,8 @@ import torch
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain
-from hpctrain.parallel.torch_user_hooks import Path, by_path
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
+from hpctrain.parallel.parts.torch_user_hooks import Path, by_path
 from hpctrain.tracing.torch_recorded_pass import is_same
 
 

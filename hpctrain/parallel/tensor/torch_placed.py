@@ -25,7 +25,10 @@ from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.in_step import require_in_step
+from hpctrain.parallel.checks.lockstep import require_in_step
+from hpctrain.parallel.checks.torch_same_samples import agree_on
+from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.parallel.parts.torch_user_hooks import refuse_pickle
 from hpctrain.parallel.tensor.placements import (
     Column,
     Divided,
@@ -48,9 +51,6 @@ from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, spl
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
-from hpctrain.parallel.torch_part import plain
-from hpctrain.parallel.torch_same_samples import agree_on
-from hpctrain.parallel.torch_user_hooks import refuse_pickle
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
 

@@ -27,6 +27,7 @@ from hpctrain.layout.blocks import block
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
+from hpctrain.parallel.parts.torch_user_hooks import has_hooks, without_hooks
 from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.parallel.tensor.torch_layouts import Activations, readers_of
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
@@ -34,7 +35,6 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, Unmat
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
-from hpctrain.parallel.torch_user_hooks import has_hooks, without_hooks
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_recorded_pass import (
     LayerCall,

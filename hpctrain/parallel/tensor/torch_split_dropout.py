@@ -12,7 +12,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout
-from hpctrain.parallel.torch_same_samples import random_state
+from hpctrain.parallel.checks.torch_same_samples import random_state
 
 Cuts = tuple[tuple[int, int] | None, ...]
 """For each call of a layer in a pass: the divided dim of its input, and its whole length; None: not divided."""

@@ -15,7 +15,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
 from hpctrain.nn.torch_matmul import linear, matmul
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
-from hpctrain.parallel.torch_part import unmarked
+from hpctrain.parallel.parts.torch_part import unmarked
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
 

@@ -20,9 +20,9 @@ from torch.autograd.graph import get_gradient_edge
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.torch_autograd import eager, is_transformed
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed, unmarked
+from hpctrain.parallel.parts.torch_user_hooks import is_users, shares_memory
 from hpctrain.parallel.tensor.torch_cut import Cut
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed, unmarked
-from hpctrain.parallel.torch_user_hooks import is_users, shares_memory
 from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _SHAPES = frozenset({"__len__", "nbytes", "nelement", "numel", "shape", "size", "stride"})

@@ -16,7 +16,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.torch_part import plain
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.tracing.torch_pytree import each_tensor
 
 

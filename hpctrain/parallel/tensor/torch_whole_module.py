@@ -30,14 +30,9 @@ from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.in_step import left_behind, note_failure, require_in_step
-from hpctrain.parallel.tensor.torch_bypasses import close_bypasses
-from hpctrain.parallel.tensor.torch_cut import Cut
-from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
-from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
-from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed, unmarked
-from hpctrain.parallel.torch_user_hooks import (
+from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed, unmarked
+from hpctrain.parallel.parts.torch_user_hooks import (
     Conversion,
     Conversions,
     HookedCall,
@@ -47,6 +42,11 @@ from hpctrain.parallel.torch_user_hooks import (
     has_backward_hooks,
     has_hooks,
 )
+from hpctrain.parallel.tensor.torch_bypasses import close_bypasses
+from hpctrain.parallel.tensor.torch_cut import Cut
+from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
+from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
 from hpctrain.tracing.torch_pytree import each_tensor
 
 _CALLING = __name__, HookedCall.__module__, torch.nn.Module.__module__  # the code between a caller and `forward`

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 import hpctrain
 from hpctrain import Group, ModelError, column, row
-from hpctrain.parallel.torch_part import unmarked
+from hpctrain.parallel.parts.torch_part import unmarked
 from hpctrain.tracing import torch_init_recorder
 
 summed = partial(cross_entropy, reduction="sum")

@@ -20,7 +20,7 @@ from hpctrain.job.settings import Model
 from hpctrain.job.settings import Optimizer as OptimizerSettings
 from hpctrain.models.build import build_nn
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.adapters import torch_gradients
+from hpctrain.parallel.adapters.gradients import torch_gradients
 
 SHARED = {"gradient_sync": "node_shared"}
 READ: dict[str, dict[str, Any]] = {

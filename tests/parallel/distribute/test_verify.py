@@ -17,9 +17,9 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.adapters.torch_hidden_state import visible
+from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.verify import Verification
 
 pytestmark = pytest.mark.many_cases
 

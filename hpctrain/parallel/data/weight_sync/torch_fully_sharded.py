@@ -41,7 +41,7 @@ from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
-from hpctrain.parallel.torch_part import plain
+from hpctrain.parallel.parts.torch_part import plain
 
 _START = -1, -1  # in the place of the last two buckets, before the first of a pass
 

@@ -19,7 +19,7 @@ from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import (
     unmarked_class,
     unsharded_class,
 )
-from hpctrain.parallel.torch_part import TensorPart, plain
+from hpctrain.parallel.parts.torch_part import TensorPart, plain
 
 
 class ParameterSwitch:

@@ -13,9 +13,9 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_sync_batch_norm import without_samples
+from hpctrain.parallel.forward_backward.torch_forward_backward import run_passes
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
-from hpctrain.parallel.torch_forward_backward import run_passes
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 _Piece = tuple[list[int], Any]

@@ -26,9 +26,9 @@ from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.nn.torch_autograd import refuse_second_derivative
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.torch_part import plain
 from hpctrain.tracing.torch_pytree import tensors_in
 
 _ASK, _ANSWER, _VALUES = range(3)  # tags

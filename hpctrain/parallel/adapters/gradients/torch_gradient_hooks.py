@@ -17,8 +17,8 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.torch_part import TensorPart, name_of, plain, typed
-from hpctrain.parallel.torch_user_hooks import is_users
+from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed
+from hpctrain.parallel.parts.torch_user_hooks import is_users
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 Function = Callable[..., Any]

@@ -19,19 +19,19 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
+from hpctrain.parallel.checks.same_samples import check_same_samples
+from hpctrain.parallel.checks.torch_same_samples import checksum
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.parallel.forward_backward.torch_loss_weights import global_sums
+from hpctrain.parallel.forward_backward.torch_user_loss import LossFunction, UserLoss
 from hpctrain.parallel.pipeline.torch_keyed_draws import use_up_key
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.parallel.same_samples import check_same_samples
 from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.torch_loop_passes import LoopChunks
-from hpctrain.parallel.torch_loss_weights import global_sums
-from hpctrain.parallel.torch_same_samples import checksum
-from hpctrain.parallel.torch_user_loss import LossFunction, UserLoss
 from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception

@@ -1,4 +1,4 @@
-from hpctrain.parallel.agreement import difference
+from hpctrain.parallel.checks.agreement import difference
 
 
 def test_many_sides_and_many_names_are_cut_short() -> None:

@@ -16,8 +16,8 @@ import torch
 
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
-from hpctrain.parallel.torch_additivity import AdditivityResult, check_additivity
-from hpctrain.parallel.torch_recorded_loss import LossRecorder, RecordedLoss
+from hpctrain.parallel.forward_backward.torch_additivity import AdditivityResult, check_additivity
+from hpctrain.parallel.forward_backward.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 LossFunction = Callable[[Any, Any], torch.Tensor]

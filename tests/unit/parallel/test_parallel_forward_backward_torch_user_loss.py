@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.nn.functional import binary_cross_entropy, cross_entropy, mse_loss, normalize
 
-from hpctrain.parallel.torch_user_loss import UserLoss
+from hpctrain.parallel.forward_backward.torch_user_loss import UserLoss
 
 POSITIONS, CLASSES = 6, 5
 TABLE = torch.nn.Parameter(torch.linspace(-1, 1, CLASSES**2).double().view(CLASSES, CLASSES))

@@ -10,7 +10,7 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.nn.torch_autograd import eager
-from hpctrain.parallel.same_samples import check_same_samples
+from hpctrain.parallel.checks.same_samples import check_same_samples
 from hpctrain.tracing.torch_pytree import tensors_in
 
 

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
-from hpctrain.parallel.adapters.nn_state_dict import NnStateDict
+from hpctrain.parallel.checks.raise_together import raise_together
+from hpctrain.parallel.loop_state.nn_state_dict import NnStateDict
 from hpctrain.parallel.memory import is_torch
-from hpctrain.parallel.raise_together import raise_together
 from hpctrain.parallel.registry import distributed_in
 from hpctrain.parallel.trainable import one_or_more
 
@@ -102,7 +102,7 @@ def _adapter(model: Any, optimizer: Any, caller: str) -> tuple[StateDict, Group 
         _check_call(world, f"hpctrain.{caller}() with {len(optimizers)} optimizers")
     if not is_torch(model):
         return NnStateDict(model, optimizers, distributed), world
-    from hpctrain.parallel.adapters.torch_state_dict import TorchStateDict
+    from hpctrain.parallel.loop_state.torch_state_dict import TorchStateDict
 
     return TorchStateDict(model, optimizers, distributed), world
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.parallel.verify import Checksums, Difference, find_differences
+from hpctrain.parallel.checks.verify import Checksums, Difference, find_differences
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
-from hpctrain.parallel.adapters.torch_whole_model import (
+from hpctrain.parallel.loop_state.torch_whole_model import (
     OptimizerState,
     WholeModel,
     copied,

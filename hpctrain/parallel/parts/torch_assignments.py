@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.torch_part import plain
+from hpctrain.parallel.parts.torch_part import plain
 
 _OPERATOR = "_has_compatible_shallow_copy_type"
 _LABELS: dict[type, Callable[[Any], str]] = {}
