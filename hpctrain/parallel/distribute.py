@@ -18,6 +18,7 @@ from hpctrain.parallel.checks.agreement import Description, agree, describe, des
 from hpctrain.parallel.memory import is_torch, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
+from hpctrain.parallel.pipeline.copies import copies_in_stages, whole_copies
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -116,7 +117,7 @@ def distribute(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
         synchronizer.serve_loop(model)
-        _keep_state_whole(model, synchronizer, groups, was_whole=was_whole)
+        _keep_state_whole(model, synchronizer, groups)
         register(model, optimizer, synchronizer)
         return model, optimizer
 
@@ -158,19 +159,19 @@ def distribute(
         warnings.warn(note, stacklevel=2)
     if stage.model is not model:
         synchronizer.stage = getattr(divisible, "stage", None)
+        if synchronizer.stage and synchronizer.meetings:
+            synchronizer.stage.connect(synchronizer.plan, synchronizer.meetings, was_whole=was_whole)
         register_cut(model)
-    _keep_state_whole(model, synchronizer, groups, was_whole=was_whole)
+    _keep_state_whole(model, synchronizer, groups)
     register(model, optimizer, synchronizer)
     return model, optimizer
 
 
-def _keep_state_whole(
-    model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]], *, was_whole: bool
-) -> None:
+def _keep_state_whole(model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]]) -> None:
     if is_torch(model):
         from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
 
-        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups, was_whole=was_whole)
+        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:
@@ -214,7 +215,7 @@ def _materialize(model: Any) -> None:
         materialize(model.parameters())
 
 
-def consensus(model: Any, *, rank0_only: bool = False) -> AbstractContextManager[object]:
+def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextManager[object]:
     """A context in which every rank has the common weights of a distributed model, bitwise identical.
 
         with hpctrain.consensus(model):
@@ -226,17 +227,23 @@ def consensus(model: Any, *, rank0_only: bool = False) -> AbstractContextManager
     strategies ranks agree after each step, so this changes nothing. All ranks must enter and leave the context, between
     two steps.
 
-    In a pipeline, each rank gets the weights of all stages, and needs memory for them; with `rank0_only`, only rank 0
-    does. A change of a weight lasts if the ranks of its own stage make it.
+    In a pipeline, each rank gets the weights of all stages; with `rank0_only`, only rank 0 does. By default that is so
+    if the model was made by `deferred_init`, or if some rank has no memory for it. A change of a weight lasts if the
+    ranks of its own stage make it. `model` may also be a deep copy of a model in stages, such as an `AveragedModel`.
 
     Raises ModelError for a model that is not distributed.
     """
+    if copies_in_stages(model):
+        return whole_copies(model, "calls hpctrain.consensus() of a copy", rank0_only=rank0_only)
     return _consensus(synchronizer_of(model, "consensus()"), rank0_only=rank0_only)
 
 
 @contextmanager
-def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None]:
+def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterator[None]:
     plan, stage, state = synchronizer.plan, synchronizer.stage, synchronizer.loop_state
+    synchronizer.meet("calls hpctrain.consensus()")
+    if rank0_only is None:
+        rank0_only = stage is not None and not stage.fits_everywhere()
     is_wanted = not (rank0_only and plan.world.rank)
     with ExitStack() as stack:
         if state:
@@ -245,7 +252,7 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool) -> Iterator[None
             )
         stack.enter_context(synchronizer.consensus())
         if stage:
-            whole = partial(stage.whole, plan.axes["pipeline"], is_wanted=is_wanted)
+            whole = partial(stage.whole, is_wanted=is_wanted)
             stack.enter_context(synchronizer.gathering.entered(whole))
         if state:
             stack.enter_context(state.serving())
@@ -274,8 +281,8 @@ def close(model: Any) -> None:
     and communicators of this model are released; the group stays open. The model may be distributed again, also with
     another strategy.
 
-    In a pipeline each rank gets all stages, and needs memory for them. If the model was made by `deferred_init`, it
-    keeps the weights and state of its own stage only, under their names in the whole model.
+    In a pipeline each rank gets all stages. If the model was made by `deferred_init`, or if some rank has no memory for
+    all weights and their state, each keeps those of its own stage only, under their names in the whole model.
 
     All ranks must call this, between two steps; so do not call it in a `finally` block, which only some ranks may reach
     after an exception. It may be called after an exception that all ranks have caught. It temporarily needs memory for

@@ -21,6 +21,7 @@ from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
+from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
@@ -170,9 +171,19 @@ class Synchronizer:
         self._serves_loop = True
         self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
 
+    @property
+    def meetings(self) -> Meetings | None:
+        """Of the ranks of a pipeline in a user's loop."""
+        return self._loop_gradients.meetings if self._loop_gradients else None
+
+    def meet(self, action: str) -> None:
+        """In stages, raise ModelError unless all ranks have come for this action, after the same refusals."""
+        if self.meetings:
+            self.meetings.require(action)
+
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
-        if self.layers:
+        if self.layers and not self.meetings:
             require_in_step(self.plan.axes["domain"], "the start of forward_backward()")
         if self._loop_gradients:
             self._loop_gradients.before_batch()
@@ -631,6 +642,8 @@ class Synchronizer:
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
+        if self.meetings:
+            self.meetings.close()
         with self._with_plain_layers("hpctrain.close()"):
             self._close()
 

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, Protocol
 import numpy as np
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.state import State, StateSource
 
 Places = Sequence[tuple[int, Sequence[int]]]
@@ -58,6 +59,9 @@ class SplitLayers(Protocol):
 
 class LoopGradients(Protocol):
     """The gradients that a user's loop sees if no rank has the whole mean. All ranks call each method."""
+
+    meetings: Meetings | None
+    """In stages, where these ranks meet."""
 
     def end_pass(self) -> None:
         """A backward pass has ended on this rank."""

@@ -93,6 +93,8 @@ def run_passes(
         refuse_training(model, "forward_backward() divides them: omit accumulate_batches=..., or use GroupNorm")
     if trains:
         synchronizer.before_batch()
+    else:
+        synchronizer.meet("calls forward_backward() or predict() without gradients")
     batch, kind, divisor = _agree_on_batch(synchronizer, model, inputs, targets, weights)
     with synchronizer.batch() if trains else nullcontext():
         loss, has_borrowed = _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)

@@ -11,6 +11,7 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.loop_state.nn_state_dict import NnStateDict
 from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.pipeline.copies import whole_copies
 from hpctrain.parallel.registry import distributed_in
 from hpctrain.parallel.trainable import one_or_more
 
@@ -47,13 +48,14 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
     The tensors are copies in host memory, which later steps do not change. Each rank needs memory for them.
 
     Args:
-        model: distributed or not; also a layer of a distributed model, or a module that contains one.
+        model: distributed or not; also a layer or a deep copy of a distributed model, or a module that contains one.
         optimizer: one; a list, for which "optimizer" is a list; or None, for a result without "optimizer".
 
     All ranks must call this, between two steps; also inside `consensus`. Raises ModelError for an optimizer that was
     not passed to `distribute`.
     """
-    of_model, of_optimizers = _adapter(model, optimizer, "state_dict")[0].gather()
+    with whole_copies(model, "calls hpctrain.state_dict() of a copy"):
+        of_model, of_optimizers = _adapter(model, optimizer, "state_dict")[0].gather()
     if optimizer is None:
         return {"model": of_model}
     return {"model": of_model, "optimizer": of_optimizers if isinstance(optimizer, list | tuple) else of_optimizers[0]}
@@ -76,11 +78,12 @@ def load_state_dict(model: Any, optimizer: Any, state: Mapping[str, Any]) -> Non
     All ranks must call this, between two steps. Raises ModelError, on all ranks and with nothing changed, if the state
     is of another model or optimizer, or differs between ranks.
     """
-    adapter, world = _adapter(model, optimizer, "load_state_dict")
-    checksums = raise_together(world, lambda: adapter.prepare(*_entries(state, optimizer)))
-    if world:
-        _check_same(world, checksums)
-    adapter.load()
+    with whole_copies(model, "calls hpctrain.load_state_dict() of a copy"):
+        adapter, world = _adapter(model, optimizer, "load_state_dict")
+        checksums = raise_together(world, lambda: adapter.prepare(*_entries(state, optimizer)))
+        if world:
+            _check_same(world, checksums)
+        adapter.load()
 
 
 def _adapter(model: Any, optimizer: Any, caller: str) -> tuple[StateDict, Group | None]:
@@ -98,6 +101,8 @@ def _adapter(model: Any, optimizer: Any, caller: str) -> tuple[StateDict, Group 
             )
     distributed = distributed_in(model)
     world = distributed[0][1].plan.world if distributed else None
+    for _, synchronizer in distributed:
+        synchronizer.meet(f"calls hpctrain.{caller}()")
     if world:
         _check_call(world, f"hpctrain.{caller}() with {len(optimizers)} optimizers")
     if not is_torch(model):

@@ -37,15 +37,10 @@ class TorchLoopState:
         model: torch.nn.Module,
         synchronizer: Synchronizer,
         groups: Sequence[Sequence[list[torch.Tensor]]],
-        *,
-        was_whole: bool,
     ) -> None:
-        """`groups`: of each optimizer, the parameters that it had before `distribute`. All ranks.
-
-        `was_whole`: whether all weights had memory then.
-        """
+        """`groups`: of each optimizer, the parameters that it had before `distribute`. All ranks."""
         self._model, self._stages = model, synchronizer.plan.axes["pipeline"]
-        self._stage = synchronizer.stage if was_whole else None
+        self._stage = synchronizer.stage
         plan, optimizers = synchronizer.plan, synchronizer.optimizers
         state = cast(TorchState, synchronizer.trainable.state)
         state.keeps_objects = True
@@ -151,17 +146,18 @@ class TorchLoopState:
             self._masters.close()
 
     def join_stages(self) -> None:
-        """Weights, buffers, extra state, and the state of the optimizers."""
-        if not self._stage:
+        """Weights, buffers, extra state, and the state of the optimizers, if every rank can hold them."""
+        states = [[*optimizer.state.values()] for optimizer in self._optimizers]
+        if not (self._stage and self._stage.fits_everywhere(states)):
             return
         for module, value in self._whole.extra_states().items():
             module.set_extra_state(value)
         for parameter in self._model.parameters():
             is_here = not isinstance(parameter, OfOtherStage)
             own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
-            states = next(filter(None, self._stages.comm.gather_objects(own)))
-            for optimizer, values in zip(self._optimizers, states, strict=True):
+            found = next(filter(None, self._stages.comm.gather_objects(own)))
+            for optimizer, values in zip(self._optimizers, found, strict=True):
                 if values and not is_here:
                     add_state(optimizer, {parameter: values})
-        self._stage.join(self._stages)
+        self._stage.join()
         unregister_cut(self._model)

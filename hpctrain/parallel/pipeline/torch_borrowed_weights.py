@@ -108,7 +108,7 @@ class Loans:
 
     def _borrow(self, tensor: OfOtherStage) -> None:
         """The parameter itself gets its values, and autograd leaves its gradient there."""
-        name, is_copy = tensor.weights_name, tensor.is_copy
+        name, is_copy, here = tensor.weights_name, tensor.is_copy, tensor.stage
         stage = next((stage for stage, held in enumerate(self._of_stages) if name in held), None)
         if tensor.is_meta or stage is None:
             raise ModelError(
@@ -137,7 +137,7 @@ class Loans:
                 own.update(before)
             if tensor.grad is not None:
                 self.gradients[name], tensor.grad = tensor.grad, None
-            give_away(tensor, name, is_copy=is_copy)
+            give_away(tensor, name, here, is_copy=is_copy)
             tensor.grad = shown
 
         self._returns.append(give_back)

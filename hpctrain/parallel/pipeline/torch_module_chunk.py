@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -15,7 +15,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.parallel.pipeline.torch_other_stages import computing_with
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, stage_of
 from hpctrain.tracing.torch_pytree import call_with
 
 _IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)
@@ -171,12 +171,21 @@ def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
     return module if inner is None else inner
 
 
-def refuse_call(*_: Any) -> None:
-    """A pre-hook for a module in stages."""
-    if not _IS_CALLED_BY_CHUNK.get():
-        raise ModelError(
-            "the stages of the model are on several ranks: call hpctrain.forward_backward(model, loss_fn, inputs, "
-            "targets) instead of forward, loss and backward. Inside `with hpctrain.consensus(model):` each rank has "
-            "the whole model, and can call it. After deferred_init and close() each rank still only has its own "
-            "stage: save hpctrain.state_dict(model) before close(), and load it into a new model"
-        )
+def refuse_call(module: torch.nn.Module, _: Any) -> None:
+    """A pre-hook for a module in stages. A deep copy gathers its weights for a call without gradients."""
+    if _IS_CALLED_BY_CHUNK.get() or not any(isinstance(p, OfOtherStage) for p in module.parameters()):
+        return
+    stage = stage_of(module)
+    if stage and stage.is_copy(module) and not torch.is_grad_enabled():
+        call = ExitStack()
+        call.enter_context(stage.whole_copy(module, "calls a copy of the model", rank0_only=False))
+        call.enter_context(module.register_forward_hook(lambda *_: call.close(), always_call=True))
+        return
+    message = (
+        "the stages of the model are on several ranks: call hpctrain.forward_backward(model, loss_fn, inputs, "
+        "targets) instead of forward, loss and backward. Inside `with hpctrain.consensus(model):` each rank has "
+        "the whole model, and can call it; for a large one pass rank0_only=False. All ranks can call a deep copy in "
+        "torch.no_grad(). After close() of a large model each rank still only has its own stage: save "
+        "hpctrain.state_dict(model) before close(), and load it into a new model"
+    )
+    raise stage.refuse(message) if stage else ModelError(message)

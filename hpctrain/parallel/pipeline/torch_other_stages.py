@@ -14,14 +14,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import nan
-from typing import Any
+from typing import TYPE_CHECKING, Any, NoReturn
+from weakref import ref
 
 import torch
 
+from hpctrain.errors import ModelError
 from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.tracing.torch_deferred_init import leave_without_memory
 from hpctrain.tracing.torch_init_recorder import exchange
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
 Function = Callable[..., Any]
 Compute = Callable[[Function, tuple[Any, ...], Mapping[str, Any]], Any]
@@ -45,6 +50,7 @@ class OfOtherStage(TensorPart):
     Attributes:
         weights_name: the name of that parameter or buffer.
         real_device: its device; results are on the device "meta".
+        stage: of this rank, which tells the other ranks of a refusal.
         is_copy: whether it is a buffer that keeps its memory, because chunks compute with it to learn shapes.
         own_terms: of a sum, those that this stage can differentiate.
         own_elements: of the result of `cat` or `stack`, those that this stage has, 1-D.
@@ -53,6 +59,7 @@ class OfOtherStage(TensorPart):
     precedence = 100
     weights_name: str
     real_device: torch.device
+    stage: ref[LoopStage] | None = None
     is_copy: bool = False
     own_terms: torch.Tensor | None = None
     own_elements: torch.Tensor | None = None
@@ -63,8 +70,13 @@ class OfOtherStage(TensorPart):
             f'{operation} needs the values of "{self.weights_name}", but another stage of the pipeline has them. Read '
             "or save the whole model inside `with hpctrain.consensus(model):`, which all ranks enter. Outside of it, "
             "model.state_dict() has the weights of this stage. hpctrain.state_dict(model, optimizer) has those of all, "
-            "and the state of the optimizer"
+            "and the state of the optimizer. For a moving average, make a copy.deepcopy(model) after distribute()"
         )
+
+    def refuse(self, operation: str) -> NoReturn:
+        """The ranks that have the weight raise at their next call of hpctrain."""
+        stage, message = self.stage and self.stage(), self.refusal(operation)
+        raise stage.refuse(message) if stage else ModelError(message)
 
     def describe(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """A result seems to be on the device that it would be on."""
@@ -110,7 +122,9 @@ class OfOtherStage(TensorPart):
         return result
 
     def _result(self, shape: torch.Tensor, device: torch.device | None = None) -> OfOtherStage:
-        OfOtherStage.mark(shape, weights_name=self.weights_name, real_device=device or self.real_device)
+        OfOtherStage.mark(
+            shape, weights_name=self.weights_name, real_device=device or self.real_device, stage=self.stage
+        )
         assert isinstance(shape, OfOtherStage)
         return shape
 
@@ -248,19 +262,25 @@ def filled(tensor: torch.Tensor, dtype: torch.dtype, number: float) -> torch.Ten
     return torch.full((), number, dtype=dtype, device=tensor.device).expand(tensor.shape)
 
 
-def shape_only(tensor: torch.Tensor, name: str) -> torch.Tensor:
+def stage_of(module: torch.nn.Module) -> LoopStage | None:
+    """This rank's stage of a module, or of its original; None if it has all parameters."""
+    stages = (p.stage() for p in module.parameters() if isinstance(p, OfOtherStage) and p.stage)
+    return next(stages, None)
+
+
+def shape_only(tensor: torch.Tensor, name: str, stage: ref[LoopStage] | None = None) -> torch.Tensor:
     """Stands for a tensor like this one that another stage computes; `name` is used in messages."""
     result = _shape_of(tensor)
-    OfOtherStage.mark(result, weights_name=name, real_device=tensor.device)
+    OfOtherStage.mark(result, weights_name=name, real_device=tensor.device, stage=stage)
     return result
 
 
-def give_away(tensor: torch.Tensor, name: str, *, is_copy: bool = False) -> None:
+def give_away(tensor: torch.Tensor, name: str, stage: ref[LoopStage] | None = None, *, is_copy: bool = False) -> None:
     """Free the values of a parameter or buffer of another stage; `name` is used in messages."""
     leave_without_memory(tensor)
     if not is_copy:
         tensor.data = filled(tensor, tensor.dtype, nan)
-    OfOtherStage.mark(tensor, weights_name=name, real_device=tensor.device, is_copy=is_copy)
+    OfOtherStage.mark(tensor, weights_name=name, real_device=tensor.device, stage=stage, is_copy=is_copy)
 
 
 def forget_derived(modules: Iterable[torch.nn.Module]) -> None:
@@ -269,7 +289,7 @@ def forget_derived(modules: Iterable[torch.nn.Module]) -> None:
         for name, parameter in module._parameters.items():
             derived = name.rpartition("_")[0]
             if isinstance(parameter, OfOtherStage) and torch.is_tensor(values := vars(module).get(derived)):
-                vars(module)[derived] = shape_only(values, parameter.weights_name)
+                vars(module)[derived] = shape_only(values, parameter.weights_name, parameter.stage)
 
 
 def take_back(tensor: torch.Tensor, values: torch.Tensor) -> None:

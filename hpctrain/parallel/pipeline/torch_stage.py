@@ -5,19 +5,22 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import chain
 from traceback import walk_stack
 from typing import Any, NoReturn
+from weakref import ref
 
+import numpy as np
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
-from hpctrain.collectives.group import Group
+from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.parts.torch_part import TensorPart, plain
+from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, refuse_call, uncompiled
@@ -25,6 +28,9 @@ from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_d
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
+from hpctrain.tracing.torch_pytree import tensors_in
+
+_USED_ROOM = 0.75  # of the free memory, at most, for other stages: the loop then computes with them, or saves them
 
 
 class LoopStage:
@@ -39,6 +45,7 @@ class LoopStage:
     """
 
     _loans: Loans | None = None
+    _meetings: Meetings | None = None
 
     def __init__(
         self, module: torch.nn.Module, stage: Stage, earlier: Mapping[int, Sequence[torch.Tensor]], *, in_halves: bool
@@ -50,7 +57,20 @@ class LoopStage:
         self.weight_gradients = WeightGradients(stage.model, in_halves)
         self._norms = batch_norms(module)
         self._hooks: list[Any] = []
-        self._is_whole = False
+        self._whole: set[torch.nn.Module] = set()  # the module and its copies, while they have all weights
+
+    def connect(self, plan: Plan, meetings: Meetings, *, was_whole: bool) -> None:
+        """Set the other ranks. `was_whole`: whether all weights had memory before `distribute`."""
+        self._world, self._stages, self._meetings = plan.world, plan.axes["pipeline"], meetings
+        self._was_whole = was_whole
+        for tensor in chain(self.module.parameters(), self.module.buffers()):
+            if isinstance(tensor, OfOtherStage):
+                tensor.stage = ref(self)
+        forget_derived(self.module.modules())
+
+    def refuse(self, message: str) -> ModelError:
+        """The error for a line of the loop that other ranks may pass; see `Meetings`."""
+        return self._meetings.refuse(message) if self._meetings else ModelError(message)
 
     def take_over(self) -> None:
         """From now on the module refuses what needs the weights of other stages."""
@@ -67,14 +87,17 @@ class LoopStage:
         """Raise ModelError for layers, of any stage, that would use the statistics of a micro-batch."""
         refuse_statistics(self._norms)
 
-    def batch(self, called: torch.nn.Module, plan: Plan) -> AbstractContextManager[None]:
+    @contextmanager
+    def batch(self, called: torch.nn.Module, plan: Plan) -> Iterator[None]:
         """Context for the passes of all micro-batches. `called`: the module, or a compiled version. All ranks."""
         for chunk in self.chunks.values():
             chunk.begin_batch(called)
         if self._loans is None:
             self._loans = Loans(self.model, plan)
             self.weight_gradients.borrowed = self._loans.borrowed
-        return self._loans.step()
+        assert self._meetings
+        with self._meetings.silent(), self._loans.step():
+            yield
 
     def explained(self, error: Exception) -> Exception:
         """A ModelError for the errors of a loss that uses what a hook has kept in another chunk; else `error`."""
@@ -112,48 +135,84 @@ class LoopStage:
         with plain():
             return any(parameter.requires_grad for parameter in self._earlier[chunk])
 
+    def fits_everywhere(self, more: Any = ()) -> bool:
+        """Whether each rank can hold all stages, and the tensors in `more` of each. All ranks."""
+        if not self._was_whole:
+            return False
+        world, tensors = self._world, [*self.model.parameters(), *self.model.buffers(), *tensors_in(more)]
+        own = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+        needed = int(self._stages.all_reduce(np.array([own]))[0]) - own
+        room = min(free_memory() / world.local_size, left_by_ulimit())
+        if tensors[0].is_cuda:
+            device = tensors[0].device
+            cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+            room = torch.cuda.mem_get_info(device)[0] + cached
+        return not world.all_reduce(np.array([int(needed > _USED_ROOM * room)]))[0]
+
     @contextmanager
-    def whole(self, stages: Group, *, is_wanted: bool = True) -> Iterator[None]:
+    def whole(self, *, is_wanted: bool = True) -> Iterator[None]:
         """Context in which the module is an ordinary one, with the weights of all stages, if it `is_wanted` here.
 
         All ranks of the pipeline axis, while their own weights are whole.
         """
-        if self._is_whole:
+        with self._gathered(self.module, is_wanted=is_wanted) as is_outermost, ExitStack() as stack:
+            if is_outermost:
+                self.weight_gradients.close()  # copies of the module are ordinary ones
+                stack.callback(self.weight_gradients.open)
+            if is_outermost and is_wanted:
+                for hook in self._hooks:
+                    hook.remove()
+                stack.callback(self.take_over)
             yield
+
+    def is_copy(self, module: torch.nn.Module) -> bool:
+        """Whether a module with weights of other stages is a deep copy that ranks can still gather."""
+        return self._meetings is not None and module is not uncompiled(self.module)
+
+    def whole_copy(
+        self, copy: torch.nn.Module, action: str, *, rank0_only: bool | None
+    ) -> AbstractContextManager[bool]:
+        """Like `whole`, for a deep copy. All ranks come for this `action`."""
+        assert self._meetings
+        self._meetings.require(action)
+        if rank0_only is None:
+            rank0_only = not self.fits_everywhere()
+        return self._gathered(copy, is_wanted=not (rank0_only and self._world.rank))
+
+    @contextmanager
+    def _gathered(self, module: torch.nn.Module, *, is_wanted: bool) -> Iterator[bool]:
+        """Gives whether it is the outermost such context of the module."""
+        if module in self._whole:
+            yield False
             return
-        absent = self._gather(stages, is_wanted=is_wanted)
-        for hook in self._hooks if is_wanted else ():
-            hook.remove()
-        self.weight_gradients.close()  # copies of the module are ordinary ones
-        self._is_whole = True
+        with torch.inference_mode(False):
+            absent = self._gather(module, is_wanted=is_wanted)
+        self._whole.add(module)
         try:
-            yield
+            yield True
         finally:
-            self._is_whole = False
-            self.weight_gradients.open()
-            with returning_freed_memory():
+            self._whole.remove(module)
+            with returning_freed_memory(), torch.inference_mode(False):
                 for give_back in absent:
                     give_back()
-                forget_derived(self.module.modules())
-            if is_wanted:
-                self.take_over()
+                forget_derived(module.modules())
 
-    def _gather(self, stages: Group, *, is_wanted: bool) -> Sequence[Callable[[], None]]:
+    def _gather(self, module: torch.nn.Module, *, is_wanted: bool) -> Sequence[Callable[[], None]]:
         """Give tensors of other stages their values; returns functions that undo this."""
-        tensors = {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+        stages, tensors = self._stages, {**dict(module.named_parameters()), **dict(module.named_buffers())}
         absent = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, OfOtherStage)}
         own = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items() if name not in absent}
         undo = [
-            partial(give_away, tensor, name if tensor.is_meta else tensor.weights_name, is_copy=tensor.is_copy)
-            for name, tensor in absent.items()
+            partial(give_away, x, name if x.is_meta else x.weights_name, ref(self), is_copy=x.is_copy)
+            for name, x in absent.items()
             if is_wanted
         ]
         of_stages = stages.comm.gather_objects((own, [*absent] if is_wanted else []))
         for name in dict.fromkeys(chain.from_iterable(wanted for _, wanted in of_stages)):
             source = next(stage for stage, (held, _) in enumerate(of_stages) if name in held)
             if source == stages.rank:
-                with plain():
-                    values = tensors[name].detach().contiguous()
+                values = tensors[name].detach()
+                values = (values.clone() if isinstance(values, TensorPart) else values).contiguous()  # split, in a copy
             else:
                 shape, dtype = of_stages[source][0][name]
                 values = torch.empty(shape, dtype=dtype, device=tensors[name].device)
@@ -162,14 +221,15 @@ class LoopStage:
                 take_back(absent[name], values)
         return undo
 
-    def join(self, stages: Group) -> None:
+    def join(self) -> None:
         """Like `whole`, for good. All ranks of the pipeline axis."""
-        self._gather(stages, is_wanted=True)
+        self._gather(self.module, is_wanted=True)
         for hook in self._hooks:
             hook.remove()
 
     def close(self) -> None:
         """Make the layers of this stage ordinary ones again. Without `join` the others have no weights. All ranks."""
+        self._meetings = None
         if self._loans:
             self._loans.close()
         self.weight_gradients.close()

@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.utils import parametrizations
 from torch.utils.checkpoint import checkpoint
 
+import hpctrain
 from habits.habit import habit
 from habits.meshes import everywhere, without_domain
 from habits.networks import FEATURES, TOKENS, Net, cross_entropy, sequential, squares, tokens
@@ -256,3 +257,21 @@ def averaged_model_loaded(model, optimizer, loop):
         averaged.update_parameters(model)
     model.load_state_dict(averaged.module.state_dict())
     loop.train(1)
+
+
+@habit(works=everywhere)
+def save_and_load_an_average(model, optimizer, loop):
+    """Evaluate an `AveragedModel`, save it with `hpctrain.state_dict`, and load it into another."""
+    make = partial(torch.optim.swa_utils.AveragedModel, model, avg_fn=lambda mean, p, _: 0.75 * mean + 0.25 * p)
+    averaged, resumed = make(), make()
+    for _ in range(2):
+        loop.train(1)
+        averaged.update_parameters(model)
+    state = hpctrain.state_dict(averaged)
+    loop.note(dict(state["model"]), "average")
+    hpctrain.load_state_dict(resumed, None, state)
+    loop.train(1)
+    resumed.update_parameters(model)
+    with torch.inference_mode():
+        loop.note(resumed(loop.batch()[0]), "outputs")
+    resumed.update_parameters(model)

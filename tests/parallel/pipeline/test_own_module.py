@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import nn
 import hpctrain
 from hpctrain import Group, ModelError
 from hpctrain.errors import CommunicationError
+from hpctrain.parallel.pipeline import torch_stage
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -84,6 +86,50 @@ def test_weights_of_other_stages_have_a_shape_and_no_values(group: Group) -> Non
         with pytest.raises(ModelError, match=r"hpctrain\.consensus"):
             use()
     hpctrain.close(model)
+
+
+@pytest.mark.parametrize("call", ["forward_backward", "predict", "step", "consensus", "state_dict", "close"])
+def test_all_ranks_learn_of_a_refusal_that_some_have_caught(group: Group, call: str) -> None:
+    model, optimizer = make(group)
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)
+    with pytest.raises(ModelError) if group.rank else nullcontext():
+        model[0].weight.norm().item()
+    calls = {
+        "forward_backward": lambda: hpctrain.forward_backward(model, squares, X, Y),
+        "predict": lambda: hpctrain.predict(model, X),
+        "step": optimizer.step,
+        "consensus": lambda: hpctrain.consensus(model).__enter__(),
+        "state_dict": lambda: hpctrain.state_dict(model),
+    }
+    for _ in range(2 * (call != "close")):
+        with pytest.raises(ModelError, match=r'rank 1 has raised ModelError: item needs the values of "0\.weight"'):
+            calls[call]()
+    hpctrain.close(model)
+    torch.testing.assert_close(model(X), make(group)[0](X))
+
+
+def test_a_loop_goes_on_after_a_refusal_on_all_ranks(group: Group) -> None:
+    model, serial = after_a_step(group)
+    with pytest.raises(ModelError, match="needs the values"):
+        [p.norm().item() for p in model.parameters()]
+    torch.testing.assert_close(hpctrain.predict(model, X), serial(X))
+    hpctrain.close(model)
+
+
+@pytest.mark.parametrize("reason", ["deferred_init", "ulimit"])
+def test_only_rank_0_gets_a_model_that_may_not_fit(group: Group, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    layers = lambda: nn.Sequential(*(nn.Linear(160, 160) for _ in range(group.size)))  # noqa: E731
+    model = hpctrain.deferred_init(layers) if reason == "deferred_init" else layers()
+    hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=group, pipeline=group.size)
+    if reason == "ulimit" and group.rank == 1:
+        monkeypatch.setattr(torch_stage, "left_by_ulimit", lambda: 100_000)
+    with hpctrain.consensus(model):
+        assert len(model.state_dict()) == (2 if group.rank else 2 * group.size)
+    with hpctrain.consensus(model, rank0_only=False):
+        assert len(model.state_dict()) == 2 * group.size
+    hpctrain.close(model)
+    assert [*model.state_dict()] == [f"{group.rank}.weight", f"{group.rank}.bias"]
 
 
 def test_each_stage_saves_and_loads_its_own(group: Group) -> None:

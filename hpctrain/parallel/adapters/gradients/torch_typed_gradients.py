@@ -29,6 +29,7 @@ from hpctrain.parallel.adapters.gradients.torch_gradient_part import GradientLay
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 
 if TYPE_CHECKING:
@@ -83,6 +84,7 @@ class TypedGradients:
 
     Attributes:
         is_shown: whether the loop is running, and not a pass or a step.
+        meetings: see `LoopGradients`.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class TypedGradients:
         self._in_stages = plan.placement.num_stages > 1
         self._has_replicas = plan.num_readers > 1 and not plan.weight_sync.has_replicas
         self._ranks = _ranks_of_model(plan)
+        self.meetings = Meetings(self._ranks) if self._in_stages else None
         with plain():
             self._entries = [*_entries_of(named, places, parts, plan, synchronizer.counted_elsewhere)]
         self._entry_of = {entry.parameter: entry for entry in self._entries}
@@ -177,14 +180,18 @@ class TypedGradients:
 
     def _agree(self, action: str) -> bool:
         """Whether some stage has gradients to average; if none has, all ranks must have come for this action."""
-        own, has_passes = fingerprint(action), self._in_stages and self._synchronizer.has_passes
+        own, any_passes = fingerprint(action), False
         try:
-            largest, inverted, any_passes = self._ranks.all_reduce(np.array([own, ~own, has_passes]), Op.MAX).tolist()
+            if self.meetings:
+                is_same, any_passes = self.meetings.meet(action, self._synchronizer.has_passes)
+            else:  # a length that tells it from other comparisons
+                largest, inverted, _ = self._ranks.all_reduce(np.array([own, ~own, 0]), Op.MAX).tolist()
+                is_same = largest == ~inverted
         except DifferentCallsError:
             raise ModelError(_not_all_ranks(action)) from None
-        if not any_passes and largest != ~inverted:
+        if not (any_passes or is_same):
             raise ModelError(_not_all_ranks(action))
-        return bool(any_passes)
+        return any_passes
 
     def _complete(self) -> None:
         """Average the gradients of passes that this rank has made; other stages notice it in `meet`."""
