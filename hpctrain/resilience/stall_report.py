@@ -12,6 +12,12 @@ from hpctrain.comm.flight_log import NO_BATCH, Record, in_group, is_cut
 from hpctrain.comm.rank_ranges import listed_by_rank, named
 from hpctrain.resilience.rank_status import RankStatus
 
+_SAME_ON_ALL = (
+    "All ranks that divide a model must compute the same. Use weights, gradients and hooked activations on all of "
+    "them, as in `norm = p.norm()` or `state = hpctrain.state_dict(model)` before `if rank == 0:`, or inside `with "
+    "hpctrain.consensus(model):`"
+)
+
 
 class WaitingRank(NamedTuple):
     """A rank in a call."""
@@ -68,7 +74,8 @@ class RanksView:
             for rank in self.ended & self.statuses.keys():
                 last = self.statuses[rank].last_of(call.group)
                 if self.statuses[rank].ended and last is not None and last.number < call.number:
-                    return waiting, f"Rank {rank} has ended before this call"
+                    why = f"Rank {rank} has ended before this call"
+                    return waiting, f"{why}. {_SAME_ON_ALL}" if self.statuses[waiting.rank].num_calls else why
             first = collectives.setdefault((call.group, call.number), waiting)
             if first.rank != waiting.rank and first.call.form != call.form and not call.is_training:
                 return first, (
@@ -96,8 +103,7 @@ class RanksView:
                     if other.has_not_begun(first.call) or is_sender:
                         return min(first, second, key=lambda one: one.seconds), (
                             f"Rank {first.rank} is in {first.call.words}, and rank {second.rank} in "
-                            f"{second.call.words}: they wait for each other. All ranks that divide a model must "
-                            "compute the same, also with its weights and hooked activations"
+                            f"{second.call.words}: they wait for each other. {_SAME_ON_ALL}"
                         )
         return None
 
