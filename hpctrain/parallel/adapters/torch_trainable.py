@@ -64,7 +64,7 @@ class TorchTrainable:
         warn: Callable[[str], None],
     ) -> None:
         """`warn` is called, on rank 0 only, with messages such as missing gradients, each once."""
-        self._model = model
+        self._model, self._warn = model, warn
         self._group = plan.axes["data"]
         self._gradient_sync = plan.gradient_sync
         self._on_demand = plan.weight_sync.on_demand
@@ -294,8 +294,13 @@ class TorchTrainable:
         plan = synchronizer.plan
         are_averaged = plan.execution_mode.together and not plan.weight_sync.has_replicas
         terms = Terms(of_replicas=are_averaged and plan.num_readers > 1, may_be_read=are_whole)
+        if (
+            plan.num_replicas == plan.num_readers
+            and self._group.size == plan.world.size
+            and not plan.gradient_sync.temporary_buffers
+        ):
+            terms.warn = self._warn if plan.world.rank == 0 else lambda _: None
         self._user_hooks = GradientHooks(self._names, self._parameters, terms)
-        self._user_hooks.wrap()
         self._handles.append(self._user_hooks)
         if plan.precision.sixteen_bits:
             self._handles += convert_inputs(model)
@@ -435,7 +440,7 @@ class TorchTrainable:
         finally:
             parameter.grad = gradient
         if self._user_hooks and not self._user_hooks.terms.of_micro_batches:
-            self._user_hooks.wrap()
+            self._user_hooks.wrap(ran=parameter)
         self._missing, self._left, self._graphs = [*self._num_in_bucket], set(), {}
         end = partial(self._end_pass)
         self._pass = weakref.ref(end, partial(_on_dropped, weakref.ref(self)))
@@ -479,8 +484,10 @@ def _untracked(model: torch.nn.Module, parameter: torch.Tensor) -> str:
     names = [name for name, other in model.named_parameters() if other is parameter]
     return (
         f"{names[0] if names else 'a parameter of the optimizer that is not in the model'} has a gradient, but "
-        "did not require one when distribute() was called, so ranks do not average it: call distribute() while all "
-        "parameters that will be trained require gradients, and freeze them afterwards with requires_grad_(False)"
+        "did not require one when distribute() was called, so ranks do not average it. After you unfreeze or add "
+        "parameters, write on all ranks: `hpctrain.close(model)`, and then `hpctrain.distribute(model, optimizer, "
+        "...)` with the same arguments as before; weights and optimizer state are kept. Or call distribute() while "
+        "all of them require gradients, and freeze them afterwards with requires_grad_(False)"
     )
 
 

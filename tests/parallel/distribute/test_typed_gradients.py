@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -325,14 +326,29 @@ def test_hooks_of_parameters_may_be_linear(group: Group, mesh: str) -> None:
         torch.testing.assert_close(with_hooks(loop), with_hooks(Loop()), rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.parametrize("mesh", ["replicas", "shard=gradients"])
+@pytest.mark.parametrize("name", ["first.weight", "exit.bias"])  # the second gets the first gradient of a pass
 @pytest.mark.parametrize("hook", [lambda gradient: gradient.clamp(-1e3, 1e3), normalise], ids=["clamp", "normalise"])
-def test_other_hooks_are_refused(group: Group, mesh: str, hook: Callable[[torch.Tensor], Any]) -> None:
-    with loop_on(group, mesh) as loop:
-        weight = loop.model.first.weight
+def test_other_hooks_are_refused(group: Group, name: str, hook: Callable[[torch.Tensor], Any]) -> None:
+    with loop_on(group, "shard=gradients") as loop:
+        weight = loop.model.get_parameter(name)
         (weight.register_post_accumulate_grad_hook if hook is normalise else weight.register_hook)(hook)
-        with pytest.raises(hpctrain.ModelError, match=r'hook of "first.weight" gets the gradient of one replica'):
-            loop.backward(1)
+        with pytest.raises(hpctrain.ModelError, match=rf'hook of "{name}" gets the gradient of one replica'):
+            loop.model(torch.ones(2, 6).double()).sum().backward()
+
+
+@pytest.mark.parametrize("mesh", ["replicas", "accumulating"])
+def test_plain_replicas_clamp_their_own_gradients_with_one_warning(group: Group, mesh: str) -> None:
+    """As with torch's DistributedDataParallel."""
+    with loop_on(group, mesh) as loop, warnings.catch_warnings(record=True, action="always") as caught:
+        bias = loop.model.exit.bias
+        bias.register_hook(lambda gradient: gradient.clamp(-1, 1))
+        for _ in range(2):
+            loop.optimizer.zero_grad()
+            (loop.model(torch.ones(1, 6).double()).sum() * (-4 if group.rank else 0.5)).backward()
+            assert bias.grad.tolist() == pytest.approx([(1.5 - group.size) / group.size] * len(bias))
+    messages = [str(warning.message) for warning in caught if "hook" in str(warning.message)]
+    assert len(messages) == (group.rank == 0)
+    assert all('"exit.bias" gets the gradient of one replica' in message for message in messages)
 
 
 @pytest.mark.filterwarnings("ignore:no gradient of")

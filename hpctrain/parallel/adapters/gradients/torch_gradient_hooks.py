@@ -1,18 +1,21 @@
 """The user's hooks of parameters, which run before the gradients of replicas and micro-batches are added up.
 
 A hook gets one term of that sum, as a `GradientTerm`. A linear function of each term, such as a mask or a factor, gives
-the result of one process. Any other, such as `clamp`, does not, and raises ModelError. Each operation of a hook is
-tried once with random numbers to find out which it is.
+the result of one process. Any other, such as `clamp`, does not, and raises ModelError; plain replicas run it as
+torch's DDP does, with a warning. Each operation of a hook is tried once with random numbers to find out which it is.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
+from itertools import product
 from operator import attrgetter
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 
@@ -43,12 +46,47 @@ class Terms:
         of_micro_batches: a sum over the passes of `forward_backward`.
         is_apart: whether `p.grad` lacks the gradients of earlier calls of backward().
         may_be_read: whether a hook that changes nothing may see the values of this rank, as with torch's DDP.
+        warn: if given, it gets the message for the first hook that needs the whole gradient, and all of them run.
     """
 
     of_replicas: bool
     may_be_read: bool
     of_micro_batches: bool = False
     is_apart: Callable[[], bool] = bool
+    warn: Callable[[str], None] | None = None
+    has_warned: bool = False
+
+    def reject(self, message: str) -> None:
+        """Raise ModelError, or `warn`."""
+        if self.warn is None:
+            raise ModelError(message)
+        if not self.has_warned:
+            self.has_warned = True
+            self.warn(message)
+
+
+class _WrappingHooks(OrderedDict[int, Any]):
+    """The hooks of a parameter, which are wrapped when they are registered: no other code runs before the first."""
+
+    wrap: Callable[[Function], Function] | None = None
+
+    def __setitem__(self, key: int, hook: Any) -> None:
+        if self.wrap:
+            if _is_of_split(hook):
+                hook.hook = self.wrap(hook.hook)
+            else:
+                hook = self.wrap(hook)
+        super().__setitem__(key, hook)
+
+
+def _is_of_split(hook: Any) -> bool:
+    """Whether it is the wrapper that a split parameter puts around the user's `hook`."""
+    return not is_users(hook) and hasattr(hook, "hook")
+
+
+def _wrapped(name: str, kind: str, terms: Terms, hook: Function) -> Function:
+    is_new = not isinstance(hook, _Hook) and is_users(hook)
+    return _Hook(hook, name, terms, gets_parameter=kind != "_backward_hooks") if is_new else hook
 
 
 class GradientHooks:
@@ -56,6 +94,16 @@ class GradientHooks:
 
     def __init__(self, names: Sequence[str], parameters: Sequence[torch.Tensor], terms: Terms) -> None:
         self._names, self._parameters, self.terms = names, parameters, terms
+        self._wrapping: list[_WrappingHooks] = []
+        with plain():
+            for kind, (name, parameter) in product(_KINDS_OF_HOOKS, zip(names, parameters, strict=True)):
+                hooks = getattr(parameter, kind)
+                if hooks is None or (not hooks and not isinstance(hooks, _WrappingHooks)):
+                    setattr(parameter, kind, hooks := _WrappingHooks())
+                if isinstance(hooks, _WrappingHooks):  # others must stay, for the handles that remove their hooks
+                    hooks.wrap = partial(_wrapped, name, kind, terms)
+                    self._wrapping.append(hooks)
+        self.wrap()
 
     def _hooks(self) -> Iterator[tuple[str, str, dict[Any, Any], Any]]:
         """For each hook, the name of its parameter, its kind, and the dict and key under which it is stored."""
@@ -64,17 +112,23 @@ class GradientHooks:
                 found = [*map(attrgetter(kind), self._parameters)]
             for name, hooks in zip(self._names, found, strict=True) if any(found) else ():
                 for key, hook in (hooks or {}).items():
-                    is_wrapped = not is_users(hook) and hasattr(hook, "hook")  # for a split parameter
-                    yield (name, kind, vars(hook), "hook") if is_wrapped else (name, kind, hooks, key)
+                    yield (name, kind, vars(hook), "hook") if _is_of_split(hook) else (name, kind, hooks, key)
 
-    def wrap(self) -> None:
-        """Called before backward passes."""
+    def wrap(self, ran: torch.Tensor | None = None) -> None:
+        """For parameters that had hooks before `distribute`. `ran`: one whose hooks this pass has called already."""
         for name, kind, hooks, key in self._hooks():
-            if not isinstance(hooks[key], _Hook) and is_users(hooks[key]):
-                hooks[key] = _Hook(hooks[key], name, self.terms, gets_parameter=kind != "_backward_hooks")
+            hook = hooks[key]
+            hooks[key] = _wrapped(name, kind, self.terms, hook)
+            if hooks[key] is not hook and self.terms.of_replicas and self._parameters[self._names.index(name)] is ran:
+                self.terms.reject(
+                    f'a hook of "{name}" has got the gradient of one replica, not the whole, and could not be checked: '
+                    "register all hooks of this parameter before distribute(), or all after it"
+                )
 
     def remove(self) -> None:
         """Undo `wrap`."""
+        while self._wrapping:
+            self._wrapping.pop().wrap = None
         for _, _, hooks, key in self._hooks():
             if isinstance(hooks[key], _Hook):
                 hooks[key] = hooks[key].function
@@ -96,7 +150,7 @@ class _Hook:
         return self._terms.of_micro_batches or (self._gets_parameter and self._terms.is_apart())
 
     def __call__(self, given: torch.Tensor | None) -> torch.Tensor | None:
-        if given is None or not (self._terms.of_replicas or self._is_summed):
+        if given is None or self._terms.has_warned or not (self._terms.of_replicas or self._is_summed):
             return self.function(given)  # type: ignore[no-any-return]
         with typed():
             gradient = given.grad if self._gets_parameter else given
@@ -134,7 +188,7 @@ class _Hook:
         name = name_of(func)
         is_in_place = name in ("__setitem__", "data=") or (name.endswith("_") and not name.endswith("__"))
         target = next(tensors_in([kwargs.get("out"), args])) if is_in_place or "out" in kwargs else None
-        if self._terms.may_be_read and not self._is_running:
+        if self._terms.has_warned or (self._terms.may_be_read and not self._is_running):
             dependence = _Dependence.NONE
         elif target is not None and not isinstance(target, GradientTerm):
             dependence = _Dependence.OTHER
@@ -159,11 +213,11 @@ class _Hook:
             return target if torch.is_tensor(result) else result
         return each_tensor(result, lambda x: GradientTerm.of(x, self)) if dependence is _Dependence.LINEAR else result
 
-    def refuse(self, operation: str) -> NoReturn:
-        """Raise ModelError."""
+    def refuse(self, operation: str) -> None:
+        """See `Terms.reject`."""
         whose = "micro-batch or pass" if self._is_summed else "replica"
-        raise ModelError(
-            f'a hook of "{self._name}" gets the gradient of one {whose}, not the whole, so {operation} would not give '
+        self._terms.reject(
+            f'a hook of "{self._name}" gets the gradient of one {whose}, not the whole, so {operation} does not give '
             "the result of one process. Read or change p.grad after backward() instead, for example with "
             "torch.nn.utils.clip_grad_value_(model.parameters(), ...). A hook may multiply its gradient by a mask"
         )
