@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
 from torch.nn.modules.batchnorm import _NormBase
+
+from hpctrain.tracing.torch_kept_tensors import containers_in, variables_of
 
 _SAMPLED = 256  # elements compared to detect a change through `.data`, which torch does not count
 
@@ -89,16 +91,24 @@ def unchanged(module: torch.nn.Module) -> Iterator[Callable[[], None]]:
 
     It gives a function that restores them earlier.
     """
-    kinds = dict, OrderedDict  # layers may keep activations in one; others may not allow changes
+    kinds = (
+        dict,
+        OrderedDict,
+        defaultdict,
+        list,
+        deque,
+    )  # for activations; others may not allow changes
     attributes = [vars(its) for its in module.modules()]
     places = [(its, its.copy()) for own in attributes for its in (own, *own.values()) if type(its) in kinds]
+    kept = (value for layer in module.modules() for _, value in variables_of(layer))
+    places += [(holder, holder.copy()) for value in kept for holder in containers_in(value) if type(holder) in kinds]
     buffers = BufferSnapshot(module)
     buffers.take()
 
     def restore() -> None:
         for now, before in places:
             now.clear()
-            now.update(before)
+            (now.update if isinstance(now, dict) else now.extend)(before)
         buffers.put_back()
 
     try:

@@ -6,7 +6,8 @@ go on in the model, or be logged; in the loss it would count once for each rank,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import compress
 from typing import Any, NoReturn
@@ -22,6 +23,7 @@ from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.parallel.parts.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
 from hpctrain.tracing.torch_pytree import tensors_in
@@ -54,6 +56,36 @@ def compute_hooked(model: torch.nn.Module, groups: Sequence[Group], mode: RowsMo
     for output in tensors_in(outputs):
         HookedActivation.unmark(output, "_pass")
     return outputs
+
+
+@contextmanager
+def hiding_rows(kept: KeptActivations) -> Iterator[None]:
+    """Context of a pass, after which the rows that the model has kept are `KeptRows`."""
+    kept.begin_pass()
+    try:
+        yield
+    finally:
+        hidden = {}
+        with torch._C.DisableTorchFunction():
+            for _, name, own in kept.new():
+                if rows_of(own):
+                    hidden[id(own)] = own.detach()
+                    KeptRows.mark(hidden[id(own)], _variable=name)
+            kept.end_pass(hidden)
+
+
+class KeptRows(TensorPart):
+    """The rows of this rank, of an activation that the model has put into an attribute or a list."""
+
+    _variable: str
+
+    def refusal(self, operation: str) -> str:
+        """For everything."""
+        return (
+            f'with domain=..., {operation} got an activation that the model keeps in "{self._variable}", of which each '
+            "rank has some rows or positions: return it from the model as a further output, (samples, ...), or log it "
+            "in a forward hook"
+        )
 
 
 @dataclass

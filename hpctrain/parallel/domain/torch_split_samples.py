@@ -30,10 +30,12 @@ from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.torch_same_samples import agree_on
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
-from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked
+from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked, hiding_rows
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
+from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import refuse_pickle
+from hpctrain.tracing.torch_kept_tensors import has_users_code
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 if TYPE_CHECKING:
@@ -118,6 +120,7 @@ class SplitSamples:
         self._encoders = encoders_among(model.modules())
         self._may_call = False
         self._hook: Any = None
+        self._kept = KeptActivations(())
 
     def __deepcopy__(self, memo: object) -> SplitSamples:
         """Itself: a copy of the module, for example with averaged weights, refuses the same calls."""
@@ -151,7 +154,10 @@ class SplitSamples:
         with ExitStack() as hooks:
             for encoder in self._encoders:
                 hooks.enter_context(zero_padding(encoder))
-            return compute_hooked(self.model, self._groups, mode, forward) if self._hook else forward()
+            if not self._hook:
+                return forward()
+            with hiding_rows(self._kept):
+                return compute_hooked(self.model, self._groups, mode, forward)
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""
@@ -239,6 +245,7 @@ class SplitSamples:
     def take_over(self) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
         self._hook = self.model.register_forward_pre_hook(self._refuse_call)
+        self._kept = KeptActivations(filter(has_users_code, self.model.modules()))
         self._groups[0].calls.recorder.divides_model = True
 
     def _refuse_call(self, *_: Any) -> None:

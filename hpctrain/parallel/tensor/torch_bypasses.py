@@ -1,4 +1,4 @@
-"""Two places where torch takes the memory of a tensor without asking its class, and would get the part of one rank."""
+"""Places where torch takes the memory of a tensor without asking its class, and would get the part of one rank."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from torch._functorch import eager_transforms
 from torch._functorch.pyfunctorch import retrieve_current_functorch_interpreter
 
 from hpctrain.parallel.parts.torch_assignments import watch_assignments
+from hpctrain.parallel.parts.torch_constructors import watch_constructors
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
 
 _wrap_for_grad = eager_transforms._wrap_tensor_for_grad
 
 
 def close_bypasses() -> None:
-    """Replace both functions of torch in this process. They do the same as before for all other tensors."""
+    """Replace these functions of torch in this process. They do the same as before for all other tensors."""
     watch_assignments(SplitTensor, lambda tensor: tensor._label)
+    watch_constructors()
     eager_transforms._wrap_tensor_for_grad = _wrap_whole_for_grad  # type: ignore[assignment]
 
 

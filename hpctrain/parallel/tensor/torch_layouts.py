@@ -1,6 +1,6 @@
 """Finds, in the check of placements, what a rank has of the activations that the user's code can get hold of.
 
-These are the inputs and outputs of each module, and the tensors that it keeps as attributes.
+These are the inputs and outputs of each module, and the tensors that it keeps in attributes, also in lists and dicts.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.parallel.parts.torch_user_hooks import Path, by_path
+from hpctrain.tracing.torch_kept_tensors import kept_in, variables_of
 from hpctrain.tracing.torch_recorded_pass import is_same
 
 
@@ -65,9 +66,11 @@ class Activations:
         for name, module in model.named_modules():
             module.register_forward_pre_hook(partial(self._keep_inputs, name), with_kwargs=True, prepend=True)
             module.register_forward_hook(partial(self._keep_outputs, name))
+        old = {id(x): x for _, _, x in _in_attributes(model)}
         outputs = forward()
-        for name, module in model.named_modules():
-            self._keep(name, {"attribute": {key: x for key, x in vars(module).items() if torch.is_tensor(x)}})
+        for name, key, tensor in _in_attributes(model):
+            if id(tensor) not in old:
+                self._keep(name, {"attribute": {key: tensor}})
         return outputs
 
     def _keep_inputs(self, name: str, _: Any, args: Any, kwargs: Any) -> None:
@@ -94,6 +97,14 @@ class Activations:
             pairs = zip(calls, whole.seen.get((name, path), ()), strict=False)
             found[name][path] = {_layout(*pair, axis, sorted(side_by_side), 1e-12 * largest) for pair in pairs}
         return dict(found)
+
+
+def _in_attributes(model: torch.nn.Module) -> Iterator[tuple[str, str, torch.Tensor]]:
+    """Each with the name of its module and attribute. Other variables are common to all simulated ranks."""
+    for name, module in model.named_modules():
+        for key, value in variables_of(module):
+            if key in vars(module):
+                yield from ((name, key, tensor) for tensor in kept_in(value))
 
 
 def _layout(

@@ -52,6 +52,7 @@ from hpctrain.parallel.tensor.torch_split_norm import num_features, share_featur
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
 from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.tracing.torch_kept_tensors import kept_in, variables_of
 from hpctrain.tracing.torch_recorded_pass import is_stand_in
 
 
@@ -437,7 +438,7 @@ def copy_structure(model: torch.nn.Module) -> torch.nn.Module:
     """A separate module whose parameters use the same memory."""
     memo: dict[int, Any] = {id(p): torch.nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
     for module in model.modules():  # computed tensors that layers keep cannot be copied with their graph
-        made = (x for x in vars(module).values() if isinstance(x, torch.Tensor) and x.grad_fn)
+        made = (x for _, value in variables_of(module) for x in kept_in(value) if x.grad_fn)
         memo |= {id(x): x.detach().clone() for x in made}
     try:
         return deepcopy(model, memo)

@@ -3,7 +3,7 @@
                                   the module's own `forward`    the loop, the loss, hooks
     divided weights               the part, in their layer      `SplitTensor`
     inputs and outputs of layers  the part                      whole: also for a direct call, `model.encoder(x)`
-    activations in attributes     the part                      `SplitTensor`
+    activations that it keeps     the part                      `SplitTensor`
 
 An activation that is no block of the whole one, such as a sum over the features of a rank, is an `UnknownPart`.
 """
@@ -11,7 +11,7 @@ An activation that is no block of the whole one, such as a sum over the features
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
@@ -31,6 +31,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
+from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.parallel.parts.torch_user_hooks import (
     Conversion,
@@ -47,6 +48,7 @@ from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.tracing.torch_kept_tensors import has_users_code
 from hpctrain.tracing.torch_pytree import each_tensor
 
 _CALLING = __name__, HookedCall.__module__, torch.nn.Module.__module__  # the code between a caller and `forward`
@@ -62,8 +64,8 @@ class UnknownPart(TensorPart):
         """For everything."""
         return (
             f"{operation} got {self._label}, which each rank has computed from its own heads or features: use the "
-            "output of a layer with column() instead, or compute this inside `with hpctrain.consensus(model):`, where "
-            "the model is whole"
+            "output of a layer with column() instead, in a forward hook or in an attribute that the model sets for "
+            "example_inputs too, or compute this inside `with hpctrain.consensus(model):`, where the model is whole"
         )
 
     def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -190,15 +192,20 @@ class WholeModule:
         unclear = (name for name in placed if any(len(found) > 1 for found in layouts.get(name, {}).values()))
         with_own_code = {*with_counts, *readers, *(parent for name in unclear for parent in above[name][1:])}
         self._with_own_code = [layers[name] for name in with_own_code if name in layers]
-        self._calls, self._attributes = list[_SplitCall](), list[tuple[_SplitCall, Path]]()
-        self._replaced: list[tuple[dict[str, Any], str, torch.Tensor, torch.Tensor]] = []
+        self._calls: list[_SplitCall] = []
         for name, layer in layers.items():
             own = layouts.get(name, {})
             if name in collective or _has_parts(own):
                 read = [w for w in weights if name in _with_parents(w.name)] if name in readers else None
                 self._calls.append(_SplitCall(name, layer, self, own, read, is_collective=name in collective))
-                kept = (path for path in own if path[0] == "attribute" and {*own[path]} != {WHOLE})
-                self._attributes += [(self._calls[-1], path) for path in kept]
+        self._call_of = {call.module: call for call in self._calls}
+        self._has_users_code = any(map(has_users_code, self._call_of))
+        self._kept = KeptActivations(
+            call.module
+            for call in self._calls
+            if has_users_code(call.module)
+            or any(path[0] == "attribute" and {*found} != {WHOLE} for path, found in call.layouts.items())
+        )
         divided_calls = {call.module: call for call in self._calls if _has_parts(call.layouts)}
         self._places = [  # where the user may put another layer
             (layer._modules, key, divided_calls[child])
@@ -212,7 +219,7 @@ class WholeModule:
         """For a copy of the module, which has the same ranks."""
         copy = memo[id(self)] = object.__new__(WholeModule)
         memo[id(self.group)] = self.group
-        vars(copy).update(deepcopy({**vars(self), "_hooks": [], "_replaced": [], "_marked": []}, memo))
+        vars(copy).update(deepcopy({**vars(self), "_hooks": [], "_marked": []}, memo))
         return copy
 
     def remove(self) -> None:
@@ -260,17 +267,17 @@ class WholeModule:
 
     @contextmanager
     @eager_frame
-    def in_pass(self, name: str) -> Iterator[None]:
-        """Context of an outermost call. All ranks."""
+    def in_pass(self, name: str, arguments: Iterable[Any] = ()) -> Iterator[None]:
+        """Context of an outermost call. `arguments`: of the model, which may fill lists among them. All ranks."""
         if self._is_in_pass or torch._C._current_graph_task_id() != -1:
             yield
             return
         action = f"a forward pass of {name}"
-        self._begin_pass(action)
+        self._begin_pass(action, arguments)
         try:
             yield
             self.shown.end_pass()
-            self._show_attributes()
+            self._show_kept()
         except DifferentCallsError as error:
             raise left_behind(self.group, action) from error
         except Exception as error:
@@ -279,9 +286,10 @@ class WholeModule:
         finally:
             self._is_in_pass = False
             self.shown.end_pass(has_raised=True)
+            self._kept.end_pass({})
 
     @eager
-    def _begin_pass(self, action: str) -> None:
+    def _begin_pass(self, action: str, arguments: Iterable[Any]) -> None:
         for children, key, call in self._places:
             if (new := children.get(key)) is not call.module and new is not None and not _is_watched(new, call):
                 self._calls.append(_InsertedCall(call.name, new, self, call.layouts, None, is_collective=False))
@@ -290,27 +298,28 @@ class WholeModule:
             hooked = self.group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
         for call, is_hooked in zip(self._calls, hooked, strict=True):
             call.is_hooked = is_hooked
-        for attributes, key, own, shown in self._replaced:
-            if attributes.get(key) is shown:
-                attributes[key] = own
-                SplitTensor.unmark(own, "_cut", "_label")
-        self._is_in_pass, self._replaced = True, []
+        self._kept.begin_pass([x for x in arguments if type(x) in (list, dict)])
+        self._is_in_pass = True
 
     @eager
-    def _show_attributes(self) -> None:
-        for call, path in self._attributes:
-            attributes, key = vars(call.module), path[1]
-            if type(own := attributes.get(key)) is not torch.Tensor:
-                continue
-            label = f'the attribute "{key}" of {call.label}'
-            conversion = call.conversion(path, own, label)
+    def _show_kept(self) -> None:
+        """All ranks. Tensors that the check has not seen are compared between ranks, unless only some have them."""
+        new = [(module, name, own) for module, name, own in self._kept.new() if type(own) is torch.Tensor]
+        calls = [self._call_of[module] if module is not None else self._calls[0] for module, _, _ in new]
+        are_known = [("attribute", name) in call.layouts for call, (_, name, _) in zip(calls, new, strict=True)]
+        most = fewest = are_known.count(False)
+        if self._has_users_code:
+            most, fewest = self.group.all_reduce(np.array([most, -most], np.int16), Op.MAX) * [1, -1]
+        shown = {}
+        for (_, name, own), call, is_known in zip(new, calls, are_known, strict=True):
+            label = f'an activation that {call.label} keeps in "{name}"' if name else "an activation in an argument"
+            conversion = call.conversion(("attribute", name), own, label) if is_known or most == fewest else None
             if isinstance(conversion, _Split):
-                shown = own if own.retains_grad else own.view_as(own)
-                SplitTensor.mark(shown, _cut=conversion.cut, _label=label)
-            else:
-                shown = conversion.whole(own) if conversion else own
-            attributes[key] = shown
-            self._replaced.append((attributes, key, own, shown))
+                shown[id(own)] = own if own.retains_grad else own.view_as(own)
+                SplitTensor.mark(shown[id(own)], _cut=conversion.cut, _label=label)
+            elif conversion:
+                shown[id(own)] = conversion.whole(own)
+        self._kept.end_pass(shown)
 
 
 class _SplitCall(HookedCall):
@@ -360,7 +369,7 @@ class _SplitCall(HookedCall):
     def _call_from_outside(self, is_inside: bool, args: Any, kwargs: Any) -> Any:
         whole = self._whole
         before = whole.is_inside
-        with whole.in_pass(self.label):
+        with whole.in_pass(self.label, () if self.name else (*args, *kwargs.values())):
             try:
                 if not is_inside:
                     return self._inner_call(*args, **kwargs)

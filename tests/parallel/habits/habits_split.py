@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
 from habits.habit import habit
 from habits.meshes import Mesh, with_calls
-from habits.networks import Block, Net, cnn, images, squares
+from habits.networks import FEATURES, POSITIONS, Block, Net, cnn, images, squares
 from hpctrain import column, divided, replicated, row, split
 
 
@@ -237,6 +239,87 @@ def penalty_on_attribute(model, optimizer, loop):
         return of_layers + model.blocks[1].hidden_of(x).logsumexp(-1).mean()
 
     train_with(model, optimizer, loop, penalty)
+
+
+class Collecting(Block):
+    """Adds its hidden activations to a list, and has some in a dict."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__(width)
+        self.hidden, self.last = [], {}
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.hidden.append(self.activation(self.up(x)))
+        self.last["pair"] = x.detach(), self.hidden[-1].detach()
+        return x + self.down(self.hidden[-1])
+
+
+@habit(model=partial(Net, block=Collecting), works=with_calls)
+def penalty_on_list(model, optimizer, loop):
+    """Penalties on activations that a block adds to a list, also on those of an earlier pass."""
+    block = model.blocks[1]
+    with torch.no_grad():
+        model(torch.ones(2, POSITIONS, FEATURES))
+
+    def penalty():
+        return block.hidden[-1].std(-1).mean() + block.hidden[0].std() * block.last["pair"][1].std(-1).mean()
+
+    train_with(model, optimizer, loop, penalty)
+    loop.note(len(block.hidden), "length")
+
+
+COLLECTED: list[Tensor] = []
+
+
+class Logging(Block):
+    """Keeps activations only if it is told to, so not for the example inputs."""
+
+    where = ""
+
+    def forward(self, x: Tensor) -> Tensor:
+        hidden = self.activation(self.up(x))
+        if self.where == "attribute":
+            self.kept = hidden.detach()
+        elif self.where == "global":
+            COLLECTED[:] = [hidden.detach()]
+        elif self.where == "whole":
+            self.kept = x.detach()
+        return x + self.down(hidden)
+
+
+def log_kept(model, loop, where):
+    model.blocks[0].where = where
+    model(loop.batch()[0])
+    loop.note((COLLECTED.pop() if where == "global" else model.blocks[0].kept).std(), "deviation")
+
+
+@habit(model=partial(Net, block=Logging))
+def log_attribute(model, optimizer, loop):
+    """Log hidden activations that a block keeps in an attribute, but not for `example_inputs`."""
+    log_kept(model, loop, "attribute")
+
+
+@habit(model=partial(Net, block=Logging))
+def log_global_list(model, optimizer, loop):
+    """Log hidden activations that a block puts into a global list."""
+    log_kept(model, loop, "global")
+
+
+@habit(model=partial(Net, block=Logging), works=with_calls)
+def log_whole_attribute(model, optimizer, loop):
+    """Log the inputs that a block keeps in an attribute, but not for `example_inputs`."""
+    log_kept(model, loop, "whole")
+
+
+@habit()
+def copy_by_constructor(model, optimizer, loop):
+    """`torch.tensor`, `as_tensor` and `asarray` of weights and gradients."""
+    loop.backward(squares, *loop.batch())
+    for p in model.parameters():
+        for x in (p, p.data, p.grad):
+            copies = torch.tensor(x), torch.as_tensor(x, dtype=torch.complex128).real, torch.asarray(x, copy=True)
+            loop.note(copies, "copies")
+    optimizer.step()
 
 
 class MultiQuery(nn.Module):

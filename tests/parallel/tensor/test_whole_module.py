@@ -91,7 +91,7 @@ def test_numbers_from_the_features_of_one_rank_are_refused(models: tuple[Hidden,
     torch.testing.assert_close(outputs, whole(X))
     with pytest.raises(ModelError, match="sum got an output of the model, which each rank has computed from its own"):
         hidden.sum()
-    with pytest.raises(ModelError, match='item got the attribute "activity" of the model'):
+    with pytest.raises(ModelError, match='item got an activation that the model keeps in "activity"'):
         model.activity.item()
 
 

@@ -28,6 +28,7 @@ from hpctrain.parallel.adapters.gradients.torch_grad_scaler import create_scales
 from hpctrain.parallel.adapters.gradients.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
+from hpctrain.parallel.parts.torch_constructors import watch_constructors
 from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.plan import Plan
@@ -126,6 +127,7 @@ class TypedGradients:
         self._is_closed = False
         self.is_shown = True
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
+        watch_constructors()
         if self._in_stages:
             create_scales_on_demand()
 
