@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -18,7 +18,8 @@ from habits.habit import Habit
 from habits.loop import Loop, MeshLoop
 from habits.meshes import MESHES, Mesh
 from habits.networks import WIDTHS
-from hpctrain import Group, HpctrainError
+from habits.step_gradients import Step, differing
+from hpctrain import Group, HpctrainError, ModelError
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.traffic_counter import MeteredCommunicator, TrafficCounter
 from hpctrain.nn import torch_matmul
@@ -57,6 +58,7 @@ def cells_of(habits: Iterable[Habit]) -> list[Cell]:
 class Result(NamedTuple):
     notes: list[tuple[str, Any]]
     state: dict[str, Any]
+    steps: Sequence[Step] = ()
 
 
 class _TwoNodes(MeteredCommunicator):
@@ -88,7 +90,7 @@ def _run(loop: Loop) -> Result:
     model, optimizer = loop.distribute(*loop.create())
     torch.manual_seed(2)
     loop.habit.run(model, optimizer, loop)
-    return Result(loop.notes, loop.final_state())
+    return Result(loop.notes, loop.final_state(), loop.steps)
 
 
 @lru_cache(maxsize=4)
@@ -115,7 +117,13 @@ class CellRun:
         # Products of the real size would take a second in each cell.
         multiplications = 1 if cell.width == "wide" else torch_matmul._LARGE
         with _in_float64(), patch.object(torch_matmul, "_LARGE", multiplications):
-            found = _run(self._loop)
+            with self._loop.recording_steps(), warnings.catch_warnings(record=True) as caught:
+                warnings.filterwarnings("always", "a hook of")
+                found = _run(self._loop)
+            # Plain replicas only warn of hooks that other meshes refuse.
+            of_hooks = [str(warning.message) for warning in caught if str(warning.message).startswith("a hook of")]
+            for message in self._loop.from_first_rank(of_hooks):
+                raise ModelError(message)
             initial = self._loop.create()[0].state_dict() if "precision" in cell.habit.settings else None
         return next(differences(found, expected, initial), "")
 
@@ -132,6 +140,7 @@ def differences(found: Result, expected: Result, initial: dict[str, Any] | None 
         yield from _compare(f"{label} (note {number})", value, wanted, rounding)
     if len(found.notes) != len(expected.notes):
         yield f"{len(found.notes)} notes instead of {len(expected.notes)}"
+    yield from differing(found.steps, expected.steps, rounding, by_norm=bool(initial))
     if found.state and initial and found.state.keys() == expected.state.keys():
         change, wanted = (
             torch.cat([(result.state[name].double() - initial[name]).flatten() for name in initial])

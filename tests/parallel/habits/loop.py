@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -15,14 +16,18 @@ import hpctrain
 from habits.habit import Habit
 from habits.meshes import Mesh
 from habits.networks import squares
+from habits.step_gradients import Step, pieces_of, record_whole
 from hpctrain import Group
+from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.parallel.trainable import one_or_more
 
 
 class Loop:
     """
     Attributes:
         notes: what every rank must find as one process does, in order, with a label.
+        steps: the gradients that each step of an optimizer got.
         rank: 0 in one process.
     """
 
@@ -31,6 +36,7 @@ class Loop:
     def __init__(self, habit: Habit, width: int) -> None:
         self.habit, self.width = habit, width
         self.notes: list[tuple[str, Any]] = []
+        self.steps: list[Step] = []
         self._data = torch.Generator().manual_seed(1)
         self._norm_before_clipping = 0.0
         self.model: Any = None
@@ -44,7 +50,9 @@ class Loop:
 
     def distribute(self, model: nn.Module, optimizer: Any) -> tuple[Any, Any]:
         """From now on train this model, whose state is compared at the end. The one before is closed."""
-        self.model, self.optimizer = model, optimizer
+        is_known, self.model, self.optimizer = optimizer is self.optimizer, model, optimizer
+        for each in () if is_known else one_or_more(optimizer):
+            record_whole(model, each, self.steps)
         if limit := self.habit.settings.get("clip_norm"):
             optimizer.register_step_pre_hook(lambda *_: self._clip(limit))
         return model, optimizer
@@ -171,6 +179,18 @@ class MeshLoop(Loop):
         self.model, self.optimizer = hpctrain.distribute(model, optimizer, group=self._group, **settings)
         self._is_distributed = True
         return self.model, self.optimizer
+
+    def recording_steps(self) -> AbstractContextManager[object]:
+        """Context in which `steps` gets this rank's pieces of the gradients."""
+        before_step = TorchTrainable.before_step
+
+        def recording(trainable: TorchTrainable, number: int, means: Any) -> None:
+            synchronizer = synchronizer_of(self.model, "a habit")
+            if synchronizer.trainable is trainable:
+                self.steps.append(pieces_of(self.model, synchronizer, number, means))
+            before_step(trainable, number, means)
+
+        return patch.object(TorchTrainable, "before_step", recording)
 
     def close(self) -> None:
         if self._is_distributed:
