@@ -35,8 +35,13 @@ _IN_LOSS = (
 )
 
 
-def compute_hooked(model: torch.nn.Module, groups: Sequence[Group], mode: RowsMode, forward: Callable[[], Any]) -> Any:
-    """The result of a `forward` pass of `model` in `mode`. All ranks of the `groups`: domain and tensor."""
+def compute_hooked(
+    model: torch.nn.Module, groups: Sequence[Group], mode: RowsMode, forward: Callable[[], Any], shown: ShownTensors
+) -> Any:
+    """The result of a `forward` pass of `model` in `mode`. All ranks of the `groups`: domain and tensor.
+
+    `shown`: common with the tensor axis, because a change in place must pass the conversions of both in their order.
+    """
     modules = [*model.named_modules()]
     hooked = [has_hooks(module) for _, module in modules]
     for group in groups:
@@ -44,13 +49,14 @@ def compute_hooked(model: torch.nn.Module, groups: Sequence[Group], mode: RowsMo
             hooked = group.all_reduce(np.array(hooked, np.int8), Op.MAX).tolist()
     if not any(hooked):
         return forward()
-    this = _Pass(mode, ShownTensors())
+    this = _Pass(mode, shown)
     calls = [_RowsCall(name, module, this) for name, module in compress(modules, hooked)]
     try:
         outputs = forward()
         this.shown.end_pass()
     finally:
         this.is_running = False
+        shown.end_pass(has_raised=True)
         for call in calls:
             call.remove()
     for output in tensors_in(outputs):

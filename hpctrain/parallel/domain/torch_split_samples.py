@@ -34,7 +34,7 @@ from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked, hiding_ro
 from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
-from hpctrain.parallel.parts.torch_user_hooks import refuse_pickle
+from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.tracing.torch_kept_tensors import has_users_code
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
@@ -157,7 +157,8 @@ class SplitSamples:
             if not self._hook:
                 return forward()
             with hiding_rows(self._kept):
-                return compute_hooked(self.model, self._groups, mode, forward)
+                shown = self.layers.shown if self.layers else ShownTensors()
+                return compute_hooked(self.model, self._groups, mode, forward, shown)
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""

@@ -65,7 +65,9 @@ def has_hooks(module: torch.nn.Module) -> bool:
         if hooks and any(map(is_users, hooks.values())):
             return True
     forward = vars(module).get("forward")
-    return has_backward_hooks(module) or (isinstance(forward, _Forward) and forward._call.is_for_hooks)
+    while isinstance(forward, _Forward) and not forward._call.is_for_hooks:
+        forward = forward.__wrapped__
+    return has_backward_hooks(module) or isinstance(forward, _Forward)
 
 
 @contextmanager
@@ -156,11 +158,19 @@ class HookedCall:
         self._of_outputs: Conversions = {}  # and back
         self._given: dict[Path, torch.Tensor] = {}
         self._installed = {call: self.call, "forward": _Forward(self)}
+        self._outer: HookedCall | None = None
+        if self.is_for_hooks and isinstance(self._inner_forward, _Forward):
+            # Another axis converts too. This one is outside of it in `__call__`, so it must be inside in `forward`.
+            outer = self._outer = self._inner_forward._call
+            self._inner_forward, outer._inner_forward = outer._inner_forward, self._installed.pop("forward")
+            del self._replaced["forward"]
         vars(module).update(self._installed)
 
     def remove(self) -> None:
         """Wrappers that others have added since then remain."""
         attributes = vars(self.module)
+        if self._outer:
+            self._outer._inner_forward = self._inner_forward
         for attribute, before in self._replaced.items():
             if attributes.get(attribute) is self._installed[attribute]:
                 del attributes[attribute]

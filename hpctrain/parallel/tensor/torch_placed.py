@@ -28,7 +28,7 @@ from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.checks.torch_same_samples import agree_on
 from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.parallel.parts.torch_user_hooks import refuse_pickle
+from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.parallel.tensor.placements import (
     Column,
     Divided,
@@ -297,6 +297,11 @@ class PlacedLayers:
         for chunk in chunks:
             vars(chunk)["_call_impl"] = partial(whole.compute, chunk._call_impl)
             self._undo.append(partial(delattr, chunk, "_call_impl"))
+
+    @property
+    def shown(self) -> ShownTensors:
+        """What hooks have got in this pass."""
+        return self._whole.shown if self._whole else ShownTensors()
 
     @contextmanager
     def stepping(self, action: str) -> Iterator[None]:

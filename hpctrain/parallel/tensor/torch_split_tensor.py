@@ -88,7 +88,7 @@ class SplitTensor(TensorPart):
             # safetensors reads as many bytes from this address as the shape says
             self._gathered = self.gathered(name)
             return self._gathered.data_ptr()
-        if name == "grad=" and args[1] is not None and not _is_foreign(args[1]):
+        if name == "grad=" and args[1] is not None and not _is_foreign(args[1]) and not self._has_grad(args[1]):
             args = self, own_part(args[1], self._cut, of_gradient)
         elif name == "register_hook" and is_users(args[1]):
             args = self, _GradientHook(args[1], self._cut, of_gradient)
@@ -134,6 +134,10 @@ class SplitTensor(TensorPart):
     def gathered(self, operation: str) -> torch.Tensor:
         """A whole copy, with its graph. All ranks."""
         return self._cut.gather(unmarked(self), f"{operation} of {self._label}")
+
+    def _has_grad(self, gradient: torch.Tensor) -> bool:
+        with plain():
+            return self.grad is gradient
 
     def _unfilled(self, device: torch.device | str) -> torch.Tensor:
         return torch.empty(self._cut.whole_shape(self.shape), dtype=self.dtype, device=device)
