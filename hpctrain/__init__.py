@@ -53,7 +53,11 @@ if TYPE_CHECKING:
     from hpctrain.parallel.tensor.placements import split as split
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.uneven import uneven as uneven
+    from hpctrain.run.run import Run as Run
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
+    from hpctrain.train.fit import fit as fit
+    from hpctrain.train.task import Callback as Callback
+    from hpctrain.train.task import Task as Task
     from hpctrain.train.trained_model import load_model as load_model
     from hpctrain.version import __version__ as __version__
 
@@ -95,6 +99,10 @@ _HOMES = {
     "predict": "hpctrain.parallel.forward_backward.torch_predict",
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
+    "Run": "hpctrain.run.run",
+    "Task": "hpctrain.train.task",
+    "Callback": "hpctrain.train.task",
+    "fit": "hpctrain.train.fit",
     "load_model": "hpctrain.train.trained_model",
     "__version__": "hpctrain.version",
 }

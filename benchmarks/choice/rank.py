@@ -68,13 +68,14 @@ def _settings(way: str) -> list[str]:
 def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:
     """What one run has taken and measured. All ranks."""
     from hpctrain.job.load import load_job
-    from hpctrain.train.run import Session, run_job
+    from hpctrain.run_dir.continued_job import LoadedJob
+    from hpctrain.train.run import run_job, run_of
 
-    session, found = Session(load_job(None, [*settings, f"run.dir={run_dir}"]), world), {}
-    run_job(session)
+    job, found = load_job(None, [*settings, f"run.dir={run_dir}"]), {}
+    trainer = run_job(run_of(job, world), LoadedJob(job))
     if world.group.rank == 0:
         summary = json.loads((run_dir / "summary.json").read_text())
-        found = {"taken": _name(session.job.parallel), "seconds": summary["step_seconds"]["median"]}
+        found = {"taken": _name(trainer.parallel), "seconds": summary["step_seconds"]["median"]}
         found["forecast"] = summary["forecast"]
         shutil.rmtree(run_dir)
     return world.group.comm.gather_objects(found)[0]

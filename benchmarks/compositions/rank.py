@@ -23,14 +23,11 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import InputError
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Parallel
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World, join
 from hpctrain.layout.blocks import blocks
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.build_trainer import build_trainer
+from hpctrain.train.run import run_of
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 STATES = {
@@ -125,14 +122,11 @@ class Trained:
 def train(world: World, text: Path, overrides: Sequence[str]) -> Trained:
     """A few steps of the small GPT. All ranks of the world; raises InputError, on all of them, for what is refused."""
     job = load_job(None, [*JOB, f"data.path={text}", *overrides])
-    timer = StepTimer(world.group.traffic)
-    trainer = build_trainer(
-        job, world, StagedCopies(), RunDir(text.parent), StopRequest(), timer, note=lambda text: None
-    )
+    trainer = build_trainer(job, run_of(job, world))
     synchronizer, losses, norms = trainer.synchronizer, [], []
     with closing(trainer.train_loader.epoch(0)) as batches:
         for batch in islice(batches, STEPS):
-            agreed = train_step(trainer.engine, synchronizer, batch, job.optimizer.lr, timer, Votes())
+            agreed = train_step(trainer.engine, synchronizer, batch, job.optimizer.lr, trainer.timer, Votes())
             losses.append(agreed.sums.means()["loss"])
             norms.append(synchronizer.gradient_norm)
     with synchronizer.consensus():

@@ -32,10 +32,10 @@ from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 MODELS: Mapping[str, tuple[Model, tuple[int, ...], int, int]] = {

@@ -31,7 +31,7 @@ from hpctrain.collectives.messages import (
 )
 from hpctrain.collectives.operands import shape_but_length
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
-from hpctrain.comm.background import BackgroundWorker, Task
+from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.communicator import Communicator, Request, Steps, run, steps_of, wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError
@@ -83,9 +83,9 @@ class ArraySteps(NamedTuple, Generic[V, T]):
         """Wait for all steps."""
         return self.result(run(self.steps))
 
-    def start(self, worker: BackgroundWorker) -> Task[V]:
+    def start(self, worker: BackgroundWorker) -> BackgroundTask[V]:
         """Runs the first steps immediately, so that messages are sent now."""
-        task = Task(self.steps)
+        task = BackgroundTask(self.steps)
         if not task.test():
             worker.add(task)
         return task

@@ -13,7 +13,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.bounded_cache import BoundedCache
-from hpctrain.comm.background import BackgroundWorker, Task
+from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.call_site import common_frame, user_frame, where
 from hpctrain.comm.communicator import Communicator, Request, run, steps_of
 from hpctrain.comm.flight_log import NOBODY, TRAINING, words_of
@@ -284,7 +284,7 @@ class GroupRequest(Generic[T]):
 
     def __del__(self) -> None:
         """Hand an unfinished transfer to the worker, because MPI uses its memory until it is complete."""
-        if self._has_result or isinstance(self._started, Task):
+        if self._has_result or isinstance(self._started, BackgroundTask):
             return
         if self._worker.process == os.getpid() and not sys.is_finalizing():
             with suppress(Exception):  # nobody would see the error

@@ -33,7 +33,7 @@ from hpctrain.collectives.operands import (
 )
 from hpctrain.collectives.shared_arrays import SharedArrays, checked
 from hpctrain.collectives.tuning.tuning import Tuning
-from hpctrain.comm.background import BackgroundWorker, Task
+from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.communicator import Communicator, Request, Steps, steps_of
 from hpctrain.comm.flight_log import NOBODY
 from hpctrain.comm.flight_recorder import Call, FlightRecorder
@@ -308,7 +308,7 @@ class Group:
             steps = array_steps.recv(self.comm, array, source, USER_TAGS + tag, self._receives[source, tag])
         return self._started(call, "recv", array, steps, source)
 
-    def run_in_background(self, name: str, steps: Steps[T]) -> Task[T]:
+    def run_in_background(self, name: str, steps: Steps[T]) -> BackgroundTask[T]:
         """Run an algorithm while this rank computes, with a channel of `nodes`; a wait for it is recorded as `name`."""
         return self.worker.start(steps, partial(self.calls.piece, name))
 

@@ -15,7 +15,7 @@ from hpctrain.collectives.agreement import DIFFERENT, NO_ARRAY, DifferentCallsEr
 from hpctrain.collectives.node_barrier import SLOT_BYTES, NodeBarrier
 from hpctrain.collectives.node_reduction import SliceOwner
 from hpctrain.collectives.scratch import Scratch
-from hpctrain.comm.background import Channel, Task, num_channels
+from hpctrain.comm.background import BackgroundTask, Channel, num_channels
 from hpctrain.comm.communicator import Communicator, run
 from hpctrain.comm.numa import numa_domain, own_cores
 from hpctrain.comm.operation import Op
@@ -63,7 +63,7 @@ class Nodes:
         self.num_leaders = self.topology.smallest_node
         self._background = comm.split(0, comm.rank)  # not at its first use: starting a call does not block
         self._owners, self._calls = count(), count()  # numbers of channels, which ranks create in the same order
-        self.last_calls: deque[ReferenceType[Task[Any]]] = deque(maxlen=_NUM_CALLS)
+        self.last_calls: deque[ReferenceType[BackgroundTask[Any]]] = deque(maxlen=_NUM_CALLS)
         self._messages = MatchedMessages()
         self.crowded = len(on_node) > len(frozenset().union(*(cores for _, cores in on_node)))
 

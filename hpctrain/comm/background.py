@@ -109,7 +109,7 @@ class Channel(MeteredCommunicator):
         return super().irecv(buffer, source, self._first_tag + tag, at_least)
 
 
-class Task(Generic[T]):
+class BackgroundTask(Generic[T]):
     """Implements `Request`: a generator that is run by the worker, or by the thread that waits for it."""
 
     def __init__(
@@ -210,7 +210,7 @@ def limited_thread_level() -> str:
     return "" if level == "multiple" else level
 
 
-def _run_while_waiting(task: Task[Any], level: str) -> None:
+def _run_while_waiting(task: BackgroundTask[Any], level: str) -> None:
     """Let the waits of this process run a task. Raises CommunicationError if this thread must not call MPI at all."""
     if level != "serialized" and threading.current_thread() is not threading.main_thread():
         raise CommunicationError(
@@ -239,17 +239,19 @@ class BackgroundWorker:
         self.process = os.getpid()
         self._seconds_to_yield = seconds_to_yield
         self._changed = threading.Condition()
-        self._new: list[Task[Any]] = []  # tasks that the thread has not seen yet
+        self._new: list[BackgroundTask[Any]] = []  # tasks that the thread has not seen yet
         self._thread: threading.Thread | None = None
         self._closes = False
 
-    def start(self, steps: Steps[T], recorded: Callable[[], AbstractContextManager[object]] = nullcontext) -> Task[T]:
-        """Run an algorithm in the background. See `Task`."""
-        task = Task(steps, recorded)
+    def start(
+        self, steps: Steps[T], recorded: Callable[[], AbstractContextManager[object]] = nullcontext
+    ) -> BackgroundTask[T]:
+        """Run an algorithm in the background. See `BackgroundTask`."""
+        task = BackgroundTask(steps, recorded)
         self.add(task)
         return task
 
-    def add(self, task: Task[Any]) -> None:
+    def add(self, task: BackgroundTask[Any]) -> None:
         """Also run this task."""
         if self._thread is None and (level := limited_thread_level()):
             _run_while_waiting(task, level)
@@ -272,7 +274,7 @@ class BackgroundWorker:
         self._closes = False
 
     def _run(self) -> None:
-        tasks: list[Task[Any]] = []
+        tasks: list[BackgroundTask[Any]] = []
         backoff, moved = _backoff(self._seconds_to_yield), time.perf_counter()
         while self._has_work(tasks):
             advanced = any([task.advance() for task in tasks])  # noqa: C419 - all of them, not up to the first
@@ -290,7 +292,7 @@ class BackgroundWorker:
                 backoff.pause()
             tasks = [task for task in tasks if not task.has_ended]
 
-    def _has_work(self, tasks: list[Task[Any]]) -> bool:
+    def _has_work(self, tasks: list[BackgroundTask[Any]]) -> bool:
         """Add new tasks to these. If there are none, wait a second for some; then the thread ends."""
         with self._changed:
             if not tasks:

@@ -43,6 +43,11 @@ class Batch:
     def __len__(self) -> int:
         return len(self.ids)
 
+    @property
+    def num_parts(self) -> int:
+        """The number of micro-batches in which it was read, and is evaluated."""
+        return 1
+
     def placeholder(self, length: int = 2) -> Batch:
         """Zeros in place of samples, with the same shapes: for a pass that is made only because other ranks need it."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from typing import Protocol, Self, cast
 
 import numpy as np
 
@@ -23,6 +24,30 @@ class UnreadBatch(Batch):
     error: HpctrainError
 
 
+class Samples(Protocol):
+    """What a loader needs to know of a data set, besides how to read it; see `Dataset`."""
+
+    def __len__(self) -> int:
+        """Over all ranks."""
+
+    @property
+    def held(self) -> Indices | None:
+        """Those of this rank; None: it can read all."""
+
+    def mine(self, ids: Indices, share: slice) -> Indices:
+        """Those of a global batch that this rank computes."""
+
+
+@dataclass(frozen=True)
+class BatchPlace:
+    """A batch before it is read; see `Batch`."""
+
+    ids: Indices
+    global_size: int
+    epoch: int
+    index: int
+
+
 class Loader:
     """Cuts each epoch into global batches, the same at every world size, and reads this rank's part of each.
 
@@ -34,7 +59,7 @@ class Loader:
 
     def __init__(
         self,
-        dataset: Dataset,
+        dataset: Samples,
         *,
         batch_size: int,
         rank: int,
@@ -55,7 +80,7 @@ class Loader:
         self.error: HpctrainError | None = None
         self._defer_errors = defer_errors
         self._dataset = dataset
-        self._batch_size = batch_size
+        self.batch_size = batch_size
         self._num_parts = num_parts or size
         self._parts = range(self._num_parts)[block(self._num_parts, size, rank)]
         self._share: Callable[[int], slice] = lambda length: self._even_share(length, self._parts)
@@ -66,7 +91,7 @@ class Loader:
     @property
     def batches_per_epoch(self) -> int:
         """Global batches in one pass over the data; the last may be smaller."""
-        return num_batches(len(self._dataset), self._batch_size)
+        return num_batches(len(self._dataset), self.batch_size)
 
     def evaluation_length(self, batch_size: int) -> int:
         """Number of global batches in `evaluation`."""
@@ -79,13 +104,18 @@ class Loader:
         """
         self._share = cache(lambda length: proportional_blocks(length, speeds)[self._rank])
 
+    def without_samples(self) -> Self:
+        """From now on this rank's part of each batch is empty."""
+        self._share = lambda length: slice(0, 0)
+        return self
+
     def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
         """The batches of epoch `number`, from batch `start` to the one before `stop`: the same as in a whole epoch.
 
         Close the iterator (or delete it) to stop early; the background thread ends with it.
         """
         self.error = None
-        return ahead(self._epoch(number, start, stop), self._prefetch)
+        return self._read_all(self._epoch(number, start, stop))
 
     def evaluation(self, batch_size: int) -> Generator[Batch]:
         """Every sample exactly once over all ranks, in global batches of up to `batch_size`: no padding, no shuffling.
@@ -93,17 +123,17 @@ class Loader:
         All have epoch 0. Each of this rank's blocks of a batch is a batch of its own.
         """
         self.error = None
-        return ahead(self._evaluation(batch_size), self._prefetch)
+        return self._read_all(self._evaluation(batch_size))
 
-    def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[Batch]:
+    def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[BatchPlace]:
         length = len(self._dataset)
         order = epoch_order(length, self._seed, number) if self._shuffle else np.arange(length, dtype=np.int64)
         share = self._share
         for index in range(self.batches_per_epoch)[start:stop]:
-            ids = batch_of(order, self._batch_size, index)
-            yield self._read(ids, share(len(ids)), number, index)
+            ids = batch_of(order, self.batch_size, index)
+            yield BatchPlace(self._dataset.mine(ids, share(len(ids))), len(ids), number, index)
 
-    def _evaluation(self, batch_size: int) -> Iterator[Batch]:
+    def _evaluation(self, batch_size: int) -> Iterator[BatchPlace]:
         length = len(self._dataset)
         order = np.arange(length, dtype=np.int64)
         for index in range(self.evaluation_length(batch_size)):
@@ -112,21 +142,25 @@ class Loader:
             else:
                 ids = interleaved_batch(length, batch_size, index)  # neighbours are on the same rank
             for part in self._parts[: max(1, len(ids) - self._parts.start)]:  # the others have no sample
-                yield self._read(ids, self._even_share(len(ids), range(part, part + 1)), 0, index)
+                share = self._even_share(len(ids), range(part, part + 1))
+                yield BatchPlace(self._dataset.mine(ids, share), len(ids), 0, index)
 
     def _even_share(self, length: int, parts: range) -> slice:
         """Some consecutive parts of a batch that is divided into equal ones."""
         cuts = [block(length, self._num_parts, part) for part in (*parts[:1], *parts[-1:])]
         return slice(cuts[0].start, cuts[-1].stop) if cuts else slice(0, 0)
 
-    def _read(self, ids: Indices, share: slice, epoch: int, index: int) -> Batch:
-        mine = self._dataset.mine(ids, share)
+    def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
+        return ahead(map(self._read, places), self._prefetch)
+
+    def _read(self, place: BatchPlace) -> Batch:
+        dataset, ids, where = cast(Dataset, self._dataset), place.ids, (place.global_size, place.epoch, place.index)
         if self.error is None:
             try:
-                return Batch(*self._dataset.read(mine), mine, len(ids), epoch, index)
+                return Batch(*dataset.read(ids), ids, *where)
             except (DataError, StoreUnavailableError) as error:
                 if not self._defer_errors:
                     raise
                 self.error = error
-        zeros = Batch(*self._dataset.read(mine[:0]), mine[:0], len(ids), epoch, index).placeholder(len(mine))
-        return UnreadBatch(zeros.inputs, zeros.targets, mine, len(ids), epoch, index, self.error)
+        zeros = Batch(*dataset.read(ids[:0]), ids[:0], *where).placeholder(len(ids))
+        return UnreadBatch(zeros.inputs, zeros.targets, ids, *where, self.error)

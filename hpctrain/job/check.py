@@ -8,7 +8,8 @@ from pathlib import Path
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import nearest
 from hpctrain.job.problem import Problem
-from hpctrain.job.settings import Job, Model
+from hpctrain.job.settings import Data, Job, Model
+from hpctrain.job.unused import is_set
 from hpctrain.url import is_url
 
 # Sources that do not read files, and the source that is probably intended if a path is given.
@@ -24,16 +25,35 @@ _SOURCES_BY_ENDING = {
     ".nc": "hdf5",
     ".txt": "text",
 }
+_REPLACED_BY_TASK = (
+    *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "workers", "prefetch", "changed")),
+    *(f"model.{key}" for key in Model.model_fields),
+    *("training.loss", "training.label_smoothing"),
+)
 
 
 def check(job: Job) -> Iterator[Problem]:
     """All errors that do not depend on data and machine. Also checks that named files exist."""
-    yield from _data(job)
-    yield from _model(job)
+    yield from _task(job)
+    if not job.has_task:
+        yield from _data(job)
+        yield from _model(job)
     yield from _optimizer(job)
     yield from _device(job)
     yield from _resume(job)
     yield from check_composition(job)
+
+
+def _task(job: Job) -> Iterator[Problem]:
+    if job.task.options and not job.task.factory:
+        text = "task.options are passed to task.factory, which is not set: set it, or omit the options"
+        yield Problem(("task.options", "task.factory"), text)
+    if job.data.workers and not job.has_task:
+        text = "data.workers only works with a task; built-in data are read by a thread: use data.prefetch"
+        yield Problem(("data.workers",), text)
+    for name in _REPLACED_BY_TASK if job.has_task else ():
+        if is_set(job, name):
+            yield Problem((name, "task.factory"), f"{name} has no effect, because the task brings its own: omit it")
 
 
 def _data(job: Job) -> Iterator[Problem]:

@@ -90,7 +90,7 @@ RULES_OF_MODELS = (
     ),
     Rule(
         ("parallel.sequence_parallel", "model.factory"),
-        lambda job: job.parallel.sequence_parallel and bool(job.model.factory),
+        lambda job: job.parallel.sequence_parallel and job.has_own_model,
         "this only works with built-in models: use parallel.sequence_parallel=false",
     ),
     Rule(
@@ -106,12 +106,12 @@ RULES_OF_MODELS = (
     _not_for_a_gan("training.checkpoint_activations", lambda job: job.training.checkpoint_activations),
     Rule(
         ("parallel.domain", "training.checkpoint_activations", "model.factory"),
-        lambda job: _splits_samples(job) and job.training.checkpoint_activations and bool(job.model.factory),
+        lambda job: _splits_samples(job) and job.training.checkpoint_activations and job.has_own_model,
         "ranks only exchange the borders of your model's images in its first pass: use checkpoint_activations=false",
     ),
     Rule(
         ("parallel.domain", "parallel.pipeline", "model.kind"),
-        lambda job: _splits_samples(job) and _has_stages(job) and job.model.kind == "cnn" and not job.model.factory,
+        lambda job: _splits_samples(job) and _has_stages(job) and job.model.kind == "cnn" and not job.has_own_model,
         "after the convolutions of a cnn ranks compute different samples, which pipeline stages do not "
         "support: use parallel.pipeline=1, or parallel.domain=1",
     ),

@@ -90,6 +90,7 @@ LENGTHS: Mapping[str, int] = {
     "data.categories": 10**6,
     "data.shape": 31,  # arrays of NumPy 1 have at most 32 axes, and one is that of the samples
     "data.grid": 2,
+    "task.options": 10_000,
     "model.options": 10_000,
     "model.channels": LAYERS,
     "model.hidden": LAYERS,

@@ -3,13 +3,14 @@
 format    version of this layout; releases up to ef529ebf wrote none
 origin    working_directory  that relative paths start from
           parallel           with parallel.strategy=auto, the settings of that section before the choice
+          script             with `hpctrain.Run`, its file and arguments; the sections are then only those of a run
 run, data, ...               every setting, by section
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from typing import Any
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import sections
 from hpctrain.job.settings import Job
+from hpctrain.url import without_credentials
 
 FORMAT = 1
 
@@ -31,6 +33,7 @@ class JobRecord:
         before_choice: with parallel.strategy=auto, the settings of section `parallel` that the user gave; else empty.
         working_directory: of the run; empty if it is not recorded.
         is_of_first_release: whether 3835b1a wrote it, which read data by other rules: see `data/first_release.py`.
+        script: the file and arguments of a script with `hpctrain.Run`; empty for a job.
     """
 
     path: Path
@@ -38,6 +41,7 @@ class JobRecord:
     before_choice: Mapping[str, Any] = field(default_factory=dict)
     working_directory: str = ""
     is_of_first_release: bool = False
+    script: Sequence[str] = ()
 
     def job(self) -> Job:
         """The settings as a job, without a check that its files exist. Raises DataError."""
@@ -57,6 +61,12 @@ def record_content(job: Job, asked: Job) -> dict[str, Any]:
     if asked.parallel.strategy == "auto":
         origin["parallel"] = asked.parallel.model_dump(exclude_unset=True)
     return {"format": FORMAT, "origin": origin, **job.model_dump()}
+
+
+def script_record(tables: Mapping[str, Any], command: Sequence[str]) -> dict[str, Any]:
+    """The content of job.json for a script, with these settings by section."""
+    origin = {"working_directory": str(Path.cwd()), "script": [*map(without_credentials, command)]}
+    return {"format": FORMAT, "origin": origin, **tables}
 
 
 def read_record(path: Path) -> JobRecord:
@@ -87,6 +97,7 @@ def read_record(path: Path) -> JobRecord:
         {f"parallel.{key}": value for key, value in asked.items()},
         str(origin.get("working_directory", "")),
         is_first,
+        [*map(str, script)] if isinstance(script := origin.get("script"), list) else (),
     )
 
 

@@ -20,16 +20,18 @@ from hpctrain.job.sections.parallel import Parallel
 from hpctrain.job.sections.run import Run
 from hpctrain.job.sections.schedule import Schedule
 from hpctrain.job.sections.section import Section
+from hpctrain.job.sections.task import Task
 from hpctrain.job.sections.training import LOSSES, Training
 
 # Other subpackages import all sections from here, independent of the files in which they are defined.
-__all__ = ["Checkpoint", "Comm", "Data", "Job", "Model", "Optimizer", "Parallel", "Run", "Schedule", "Training"]
+__all__ = ["Checkpoint", "Comm", "Data", "Job", "Model", "Optimizer", "Parallel", "Run", "Schedule", "Task", "Training"]
 
 
 class Job(Section):
     """Every setting of one run."""
 
     run: Run = Run()
+    task: Task = Task()
     data: Data = Data()
     model: Model = Model()
     training: Training = Training()
@@ -46,6 +48,16 @@ class Job(Section):
         if isinstance(content, dict):
             return {name: value for name, value in content.items() if name not in ("format", "origin")}
         return content
+
+    @property
+    def has_task(self) -> bool:
+        """Whether a `hpctrain.Task` brings model, data and loss."""
+        return bool(self.task.factory)
+
+    @property
+    def has_own_model(self) -> bool:
+        """Whether the model is a torch module that is not built in."""
+        return self.has_task or bool(self.model.factory)
 
     @property
     def reconstructs(self) -> bool:

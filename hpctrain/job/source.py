@@ -35,10 +35,24 @@ class JobSource:
     """
 
     def __init__(
-        self, path: Path | None, overrides: Sequence[str], inherited: Mapping[str, Any] | None = None, record: str = ""
+        self,
+        path: Path | None,
+        overrides: Sequence[str],
+        inherited: Mapping[str, Any] | None = None,
+        record: str = "",
+        *,
+        is_empty: bool = False,
     ) -> None:
-        """`record` is the file with the `inherited` settings, as shown in messages."""
-        self.name, self.stem, self._text = _packaged() if path is None else (str(path), path.stem, _read(path))
+        """`record` is the file with the `inherited` settings, as shown in messages.
+
+        Without a `path` the packaged job is the start, unless this `is_empty`, or other settings name a task.
+        """
+        if path is not None:
+            self.name, self.stem, self._text = str(path), path.stem, _read(path)
+        elif is_empty or any(name.lstrip().startswith("task.") for name in (*overrides, *(inherited or ()))):
+            self.name, self.stem, self._text = "the settings", "run", ""
+        else:
+            self.name, self.stem, self._text = _packaged()
         self.tables = _parse(self.name, self._text)
         own_data = dict(self.tables.get("data", {})) if path is None else {}
         self.unreadable: list[str] = []

@@ -127,7 +127,7 @@ def _is_in(value: Any, values: Sequence[Any]) -> bool:
 def unused(job: Job) -> Iterator[Problem]:
     """Settings that are refused because they would have no effect. Default values and empty lists are ignored."""
     for name, other, reason in _without_meaning(job):
-        if _is_set(job, name) and not _is_only_noted(job, name):
+        if is_set(job, name) and not _is_only_noted(job, name):
             advice = "pass it there" if other == "model.factory" else "change that"
             yield Problem((name, other), f"{reason}: {advice}, or omit it")
 
@@ -140,11 +140,12 @@ def notes_on_unused(job: Job) -> tuple[str, ...]:
     return tuple(
         f"{reason}: it has no effect"
         for name, _, reason in _without_meaning(job)
-        if _is_set(job, name) or (_value(job, name) == default_of(name) and name in _given(job))
+        if is_set(job, name) or (_value(job, name) == default_of(name) and name in _given(job))
     )
 
 
-def _is_set(job: Job, name: str) -> bool:
+def is_set(job: Job, name: str) -> bool:
+    """Whether "section.key" has another value than its default."""
     return _value(job, name) not in (default_of(name), [])
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import socket
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
@@ -97,6 +98,7 @@ _INTERACTIVE_STEP = "4294967290"  # the step of the shell that salloc starts, wi
 _NO_LAUNCHER = Launcher("none", 0, 1, 0, 1)
 _OVERRIDE = "HPCTRAIN_LAUNCHER"
 
+SETTINGS = "HPCTRAIN_SETTINGS"
 _TUNING = "HPCTRAIN_TUNING"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -281,6 +283,14 @@ def remember_threads(threads: int, environ: MutableMapping[str, str] = os.enviro
 def recorded(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """The variables that matter to a run and hold no secrets, of those that are set."""
     return {name: environ[name] for name in _RECORDED if name in environ}
+
+
+def given_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """The settings for a script with `Run` or `fit`: `section.key=value`, apart and quoted as in a shell."""
+    try:
+        return shlex.split(environ.get(SETTINGS, ""))
+    except ValueError as error:
+        raise SettingsError(f"{SETTINGS} cannot be read: {error}; write section.key=value as in a shell") from None
 
 
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:

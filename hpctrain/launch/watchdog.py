@@ -29,7 +29,7 @@ class Watchdog:
     def __init__(self, rank: int, size: int) -> None:
         self.recorder = FlightRecorder(rank, size)
         self._watch: StallWatch | None = None
-        self._watches_peers = False
+        self._after_loss: Then | None = None
 
     def watch_stalls(self, comm: Communicator, seconds: float, then: Then, log: Path | None = None) -> None:
         """From now on report calls that take longer than `seconds`, also to `log`; then call `then`.
@@ -53,10 +53,10 @@ class Watchdog:
 
         Local ranks need none: their launcher reports how each has ended.
         """
-        if local_process() is None and not self._watches_peers:
-            self._watches_peers = True
+        is_first, self._after_loss = self._after_loss is None, then
+        if local_process() is None and is_first:
             watch = PeerWatch(node, self.recorder.rank, self.recorder.size)
-            watch.begin(lambda loss: _can_communicate() and then(loss))
+            watch.begin(lambda loss: _can_communicate() and (self._after_loss or then)(loss))
 
     def record_to_temporary_file(self) -> None:
         """Record to a temporary file, which is removed when the process ends normally."""

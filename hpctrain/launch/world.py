@@ -27,6 +27,7 @@ from hpctrain.launch.environment import (
 from hpctrain.launch.mismatch import check_before_start, check_world
 from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.startup import Startup
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
 
@@ -62,14 +63,17 @@ class World:
     notes: tuple[str, ...]
     startup: Startup
 
+    @property
+    def ranks(self) -> RankGroup:
+        """For work that all ranks fail together."""
+        return RankGroup(self.group.rank, self.group.size, self.group.comm.gather_objects)
+
 
 @dataclass(frozen=True)
 class _Joined:
     """The world of this process, and the arguments with which `init` made it."""
 
-    group: Group
-    comm: Communicator
-    watchdog: Watchdog
+    world: World
     settings: dict[str, Any]
 
     def again(self, comm: MPI.Intracomm | None, given: Mapping[str, Any]) -> Group:
@@ -77,16 +81,16 @@ class _Joined:
         if comm is not None:
             from hpctrain.comm.mpi import has_same_ranks
 
-            if not has_same_ranks(comm, self.comm):
+            if not has_same_ranks(comm, self.world.comm):
                 raise SettingsError(
                     f"init(comm=...) with {comm.size} ranks: this process has already joined others, as rank "
-                    f"{self.comm.rank} of {self.comm.size}, and has one world at a time. For a part of it use "
-                    "init().split(color); for another one call init().close() before"
+                    f"{self.world.comm.rank} of {self.world.comm.size}, and has one world at a time. For a part of "
+                    "it use init().split(color); for another one call init().close() before"
                 )
         changed = {name: value for name, value in given.items() if self.settings.get(name) != value}
         of_world: tuple[str, ...] = ("tuning", "device_path", "thread_level")
         fixed = {name: changed.pop(name) for name in of_world if name in changed}
-        if self.group.calls.checked and changed.get("check") is False:
+        if self.world.group.calls.checked and changed.get("check") is False:
             fixed["check"] = changed.pop("check")
         if self.settings.get("stall_seconds") and changed.get("stall_seconds") == 0:
             fixed["stall_seconds"] = changed.pop("stall_seconds")
@@ -98,19 +102,19 @@ class _Joined:
                 stacklevel=3,
             )
         if changed.get("stall_action") == "stop":
-            _notes_on_thread_level(self.comm, stops_at_stalls=True)
+            _notes_on_thread_level(self.world.comm, stops_at_stalls=True)
         self.settings.update(changed)
         if changed.keys() & {"stall_seconds", "stall_action"}:
             self.watch_stalls()
         if changed.get("check"):
-            self.group.check_calls()
-        return self.group
+            self.world.group.check_calls()
+        return self.world.group
 
     def watch_stalls(self) -> None:
         """Start the stall watch, or change its settings. All ranks."""
-        settings, stop = {**_DEFAULTS, **self.settings}, partial(end_world, comm=self.comm, log=None)
+        settings, stop = {**_DEFAULTS, **self.settings}, partial(end_world, comm=self.world.comm, log=None)
         then = stop if settings["stall_action"] == "stop" else partial(_stop_if_deadlock, stop)
-        self.watchdog.watch_stalls(self.comm, settings["stall_seconds"], then)
+        self.world.watchdog.watch_stalls(self.world.comm, settings["stall_seconds"], then)
 
 
 _DEFAULTS: Mapping[str, Any] = {
@@ -201,9 +205,10 @@ def join(
         left_idle = f"mpirun binds each rank to {own} of {preparation.cores // ranks} cores"
         notes.append(f"{left_idle}: use them all with mpirun --bind-to none")
     notes += notes_on(group.tuning, comm.library, file)
+    joined_now = World(group, comm, watchdog, launcher, used, tuple(notes), startup)
     if joined() is None:
-        _HERE[:] = [_Joined(group, comm, watchdog, {})]
-    return World(group, comm, watchdog, launcher, used, tuple(notes), startup)
+        _HERE[:] = [_Joined(joined_now, {})]
+    return joined_now
 
 
 def _before_start(launcher: Launcher, preparation: PreparedEnvironment, library: str) -> None:
@@ -300,7 +305,7 @@ def init(
     if joined() is not None:
         return _HERE[0].again(comm, given)
     world = join(0, settings["tuning"], settings["device_path"], seconds, action, comm, settings["thread_level"])
-    _HERE[:] = [_Joined(world.group, world.comm, world.watchdog, settings)]
+    _HERE[:] = [_Joined(world, settings)]
     for note in notes_on_override():  # else a forgotten variable would make copies of a script without a word
         say(f"hpctrain: {note}", file=sys.stderr)
     world.watchdog.record_to_temporary_file()
@@ -313,7 +318,13 @@ def init(
 
 def joined() -> Group | None:
     """The group that `init` returns, if this process has joined other ranks and not closed it."""
-    return _HERE[0].group if _HERE and not _HERE[0].group.is_closed else None
+    return _HERE[0].world.group if _HERE and not _HERE[0].world.group.is_closed else None
+
+
+def joined_world() -> World:
+    """The world of `init`, which is called if need be."""
+    init()
+    return _HERE[0].world
 
 
 def _stop_if_deadlock(stop: Callable[[BaseException], object], stall: BaseException) -> None:

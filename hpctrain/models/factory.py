@@ -45,7 +45,7 @@ def call_factory(
     from hpctrain.models.torch_weight_count import checked_model
     from hpctrain.tracing.torch_deferred_init import deferred_init
 
-    factory = _find(settings.factory)
+    factory = find_function("model.factory", settings.factory)
     arguments = _arguments(factory, settings, {"input_shape": input_shape, "num_outputs": num_outputs})
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
@@ -64,11 +64,11 @@ def check_factory(settings: job.Model) -> None:
 
     Raises the same errors as `call_factory` before its call.
     """
-    _arguments(_find(settings.factory), settings, {"input_shape": (), "num_outputs": 0})
+    _arguments(find_function("model.factory", settings.factory), settings, {"input_shape": (), "num_outputs": 0})
 
 
-def _find(factory: str) -> Callable[..., Any]:
-    """The function given as "package.module:function"."""
+def find_function(setting: str, factory: str) -> Callable[..., Any]:
+    """The function that a setting gives as "package.module:function". Raises ModelError if there is none."""
     module_name, _, function_name = factory.partition(":")
     try:
         module = importlib.import_module(module_name)
@@ -78,14 +78,14 @@ def _find(factory: str) -> Callable[..., Any]:
             raise  # the module exists, but something that it imports does not
         meant = _nearest(missing, _siblings(missing)) or "."
         raise ModelError(
-            f'model.factory is "{factory}", but there is no module "{missing}"{meant} Start the job in the '
+            f'{setting} is "{factory}", but there is no module "{missing}"{meant} Start the job in the '
             "directory that contains it, or install it"
         ) from None
     function = getattr(module, function_name, None)
     if not callable(function):
         callables = [name for name, value in vars(module).items() if callable(value)]
         raise ModelError(
-            f'model.factory is "{factory}", but "{module_name}" has no function '
+            f'{setting} is "{factory}", but "{module_name}" has no function '
             f'"{function_name}"{_nearest(function_name, callables)}'
         )
     return function  # type: ignore[no-any-return]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -13,6 +13,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
 from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
+from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.world import init
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.memory import is_torch, why_not_sharded
@@ -108,20 +109,50 @@ def distribute(
         return {**settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
-    was_whole = not _is_deferred(model)
-    groups = [[[*own["params"]] for own in getattr(one, "param_groups", ())] for one in one_or_more(optimizer)]
     if isinstance(strategy, Plan):
         check_arguments(arguments)
+        keep_state_whole = _state_keeper(model, optimizer)
         _materialize(model)
         synchronizer = Synchronizer(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
         synchronizer.serve_loop(model)
-        _keep_state_whole(model, synchronizer, groups)
+        keep_state_whole(synchronizer)
         register(model, optimizer, synchronizer)
         return model, optimizer
 
-    parallel, training, comm, seed = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
+    settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
+    given = None if has_own else placed
+    plan = distribute_with(
+        model,
+        optimizer,
+        group,
+        settings,
+        placements=given,
+        example_inputs=example_inputs,
+        read_gradients=read_gradients,
+    ).plan
+    plan.precision.leave_scale_to_loop()
+    for note in plan.notes if group.rank == 0 else ():
+        warnings.warn(note, stacklevel=2)
+    return model, optimizer
+
+
+def distribute_with(
+    model: Any,
+    optimizer: Any,
+    group: Group,
+    settings: tuple[Parallel, Training, Comm, int],
+    *,
+    placements: Mapping[str, LayerPlacement] | None = None,
+    example_inputs: Any = (),
+    read_gradients: bool = False,
+    warn: Callable[[str], None] = warnings.warn,
+) -> Synchronizer:
+    """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
+    parallel, training, comm, seed = settings
+    keep_state_whole, was_whole = _state_keeper(model, optimizer), not _is_deferred(model)
+    placed = placements if placements is not None else own_placements(model) if parallel.tensor != 1 else {}
     mesh = Plan.fit(parallel, group.size, group.topology.nodes)
     if placed or mesh.axes["tensor"] > 1:
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
@@ -132,8 +163,7 @@ def distribute(
 
         module: Any = model
         check_optimizer_parts(module, one_or_more(optimizer), group, mesh)
-        given = None if has_own else placed
-        divisible = LoopModule(module, example_inputs, given, one_or_more(optimizer), parallel, seed)
+        divisible = LoopModule(module, example_inputs, placements, one_or_more(optimizer), parallel, seed)
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))
     # GradScaler needs gradients in float32, which only the ranks that update them have.
@@ -150,28 +180,31 @@ def distribute(
         choose_cut=divisible.choose_cut,
         optimizer_of=lambda stage: optimizer,
         read_gradients=read_gradients and has_whole_gradients,
-        warn=warnings.warn,
+        warn=warn,
     )
     synchronizer.layers = divisible.take_over()
-    synchronizer.plan.precision.leave_scale_to_loop()
     synchronizer.serve_loop(model)
-    for note in synchronizer.plan.notes if group.rank == 0 else ():
-        warnings.warn(note, stacklevel=2)
     if stage.model is not model:
         synchronizer.stage = getattr(divisible, "stage", None)
         if synchronizer.stage and synchronizer.meetings:
             synchronizer.stage.connect(synchronizer.plan, synchronizer.meetings, was_whole=was_whole)
         register_cut(model)
-    _keep_state_whole(model, synchronizer, groups)
+    keep_state_whole(synchronizer)
     register(model, optimizer, synchronizer)
-    return model, optimizer
+    return synchronizer
 
 
-def _keep_state_whole(model: Any, synchronizer: Synchronizer, groups: Sequence[Sequence[list[Any]]]) -> None:
-    if is_torch(model):
-        from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
+def _state_keeper(model: Any, optimizer: Any) -> Callable[[Synchronizer], None]:
+    """Call it before the model is divided, and its result afterwards."""
+    groups = [[[*own["params"]] for own in getattr(one, "param_groups", ())] for one in one_or_more(optimizer)]
 
-        synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
+    def keep_whole(synchronizer: Synchronizer) -> None:
+        if is_torch(model):
+            from hpctrain.parallel.loop_state.torch_loop_state import TorchLoopState
+
+            synchronizer.loop_state = TorchLoopState(model, synchronizer, groups)
+
+    return keep_whole
 
 
 def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[str, Any], example_inputs: Any) -> None:

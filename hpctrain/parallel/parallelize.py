@@ -100,6 +100,7 @@ def parallelize(
     except InputError:
         plan.close_unused()
         raise
+    synchronizer.settings = parallel
     return stage, synchronizer
 
 

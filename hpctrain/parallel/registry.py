@@ -94,6 +94,12 @@ def distributed_in(model: Any) -> list[tuple[Any, Synchronizer]]:
     return [(whole, synchronizer) for whole, synchronizer in found if synchronizer]
 
 
+def distributed_models() -> list[tuple[Any, Synchronizer]]:
+    """All of this process, each with its synchronizer."""
+    found = [(model, entry.synchronizer()) for model, entry in _MODELS.items()]
+    return [(model, synchronizer) for model, synchronizer in found if synchronizer]
+
+
 def is_synchronized(optimizer: Any) -> bool:
     """Whether it is an optimizer of a distributed model."""
     return any(optimizer in entry.optimizers for entry in _MODELS.values())

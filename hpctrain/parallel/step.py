@@ -34,20 +34,20 @@ class StepPasses:
         self._plan, self._names = plan, model.metrics
         if num_micro_batches is None:
             num_micro_batches = plan.accumulation.num_micro_batches
-        self._micro_batches = batch.split(num_micro_batches)
+        self.micro_batches = batch.split(num_micro_batches)
         # Gradients are averaged over ranks: with this factor, the mean over ranks is the mean over samples.
         scale = plan.precision.loss_scale * plan.accumulation.loss_scale / (divisor or max(batch.global_size, 1))
-        self._executor = Executor(model, plan, self._micro_batches, scale)
+        self._executor = Executor(model, plan, self.micro_batches, scale)
 
     def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
         self._executor.run(timed(self._plan.schedule), synchronizer.reduce)
-        num_empty = sum(not len(batch) for batch in self._micro_batches)
+        num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
 
     def evaluate(self) -> None:
         """Compute only the metrics."""
-        self._executor.run(self._plan.forward_only(len(self._micro_batches)))
+        self._executor.run(self._plan.forward_only(len(self.micro_batches)))
 
     def cancel(self) -> None:
         """After an exception on this stage: see `Executor.cancel`."""
@@ -64,7 +64,7 @@ class StepPasses:
         if not axes["tensor"].rank:  # the other ranks have computed the same samples
             for number, sums in self.metrics().items():
                 totals = [total + more for total, more in zip(totals, sums, strict=True)]
-                num_samples += len(self._micro_batches[number])
+                num_samples += len(self.micro_batches[number])
         # Ranks that divide samples each have a part of their metrics, and the first one counts them.
         return MetricSums(dict(zip(self._names, totals, strict=True)), 0 if axes["domain"].rank else num_samples)
 

@@ -40,6 +40,7 @@ from hpctrain.parallel.trainable import (
 from hpctrain.schedules.instructions import Reduce
 
 if TYPE_CHECKING:
+    from hpctrain.job.settings import Parallel
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
@@ -61,6 +62,8 @@ class Synchronizer:
         stage: of a user's module in a pipeline.
         parts: this rank's part of each of their tensors, by name.
         loop_state: of a torch module in the user's loop.
+        settings: from which the plan was built; None for a plan of the user.
+        has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
         gathering: the contexts of `consensus` in which this rank has weights of others.
     """
 
@@ -91,6 +94,8 @@ class Synchronizer:
         self.gathering, self._agreeing = OpenContexts(), OpenContexts()
         self.num_steps = 0
         self.gradient_norm = math.nan
+        self.settings: Parallel | None = None
+        self.has_filler, self.num_fillers_left_out = False, 0
         self.join_hooks: JoinHooks = EvenSteps()
         self.chunks: TorchChunks | None = None
         self.layers: SplitLayers | None = None
@@ -131,6 +136,11 @@ class Synchronizer:
     def trainable(self) -> Trainable:
         """The model and its optimizers on this rank."""
         return self._trainable
+
+    @property
+    def strategy(self) -> str:
+        """The value of `parallel.strategy`."""
+        return self.settings.strategy if self.settings else self.plan.gradient_sync.description
 
     @property
     def trained(self) -> Sequence[str]:
@@ -180,6 +190,13 @@ class Synchronizer:
         """In stages, raise ModelError unless all ranks have come for this action, after the same refusals."""
         if self.meetings:
             self.meetings.require(action)
+
+    def note_filler(self, *, is_filler: bool) -> int:
+        """Say whether the next passes are of a filler. Returns how many `forward_backward` has left out."""
+        if is_filler != self.has_filler and self.loop_state:
+            self.loop_state.count_samples(counts=not is_filler)
+        self.has_filler = is_filler
+        return self.num_fillers_left_out
 
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
@@ -328,7 +345,9 @@ class Synchronizer:
 
         Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
         """
-        if not self._to_step:
+        if self._loop_gradients:
+            self._loop_gradients.means("calls optimizer.step()", lambda: bool(self._to_step))
+        elif not self._to_step:
             self._notes, self._passes = self._exchange(), 0
         return sum_of_norms(self.plan, self._trainable.owned_buffers())
 
@@ -547,7 +566,7 @@ class Synchronizer:
         self.num_steps += number == 0
 
     @contextmanager
-    def consensus(self) -> Iterator[None]:
+    def consensus(self, *, whole_layers: bool = True) -> Iterator[None]:
         """Context in which every rank has the same model, bit for bit: the current result of training. All ranks.
 
         Afterwards, ranks with their own weights and buffers have these again.
@@ -555,7 +574,7 @@ class Synchronizer:
         with (
             self._agreeing.entered(self._agreed),
             self.gathering.entered(self.plan.weight_sync.materialized),
-            self.gathering.entered(self.layers.whole if self.layers else nullcontext),
+            self.gathering.entered(self.layers.whole if self.layers and whole_layers else nullcontext),
         ):
             yield
 
@@ -604,8 +623,21 @@ class Synchronizer:
 
         If each rank has its own optimizer state, it is that of rank 0. Read it inside the context.
         """
-        with self._agreed():
+        with self.settled() if self._serves_loop else self._agreed(), self._stored():
             yield self.whole_segments()
+
+    @contextmanager
+    def own_state(self) -> Iterator[None]:
+        """Context in which `replica` and the state of the plan can be read. All ranks."""
+        if self._serves_loop and self.plan.weight_sync.has_replicas:
+            with self.gathering.left(), self._agreeing.left(), self._with_plain_layers("a checkpoint"), self._stored():
+                self._take_in_weights()
+                yield
+        else:
+            yield
+
+    def _stored(self) -> AbstractContextManager[object]:
+        return self.loop_state.stored() if self.loop_state else nullcontext()
 
     def whole_segments(self) -> Iterator[Segment]:
         """What `full_state` yields, in that context or in `settled`."""
@@ -632,9 +664,10 @@ class Synchronizer:
         Raises CheckpointError, on every rank, if it is of another model or optimizer.
         """
         world = self.plan.world
-        own = of_rank(source, self.parts, self.plan.axes["pipeline"], self._trainable)
-        # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
-        RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
+        with self.loading() if self._serves_loop else nullcontext(), self._stored():
+            own = of_rank(source, self.parts, self.plan.axes["pipeline"], self._trainable)
+            # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
+            RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
 
     def _load(self, source: StateSource) -> None:
         self._trainable.state.load(source)
@@ -675,10 +708,11 @@ class Synchronizer:
 
         Raises CommunicationError, on every rank, if ranks have different weights.
         """
-        if name := self._tied.differing():
-            raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
-        weights = (its for its in self._trainable.state.weights() if its.name not in self._tied.counted_elsewhere)
-        return sha256(self.plan.world.comm, [*in_whole_arrays(weights, self.plan.parts)])
+        with self._with_plain_layers("the end of the run"), self._stored():
+            if name := self._tied.differing():
+                raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
+            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
+            return sha256(self.plan.world.comm, [*in_whole_arrays(weights, self.plan.parts)])
 
     def num_weights(self) -> int:
         """Number of trained weights of the whole model. All ranks."""

@@ -18,6 +18,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 
 _Chain = (torch.nn.Sequential, torch.nn.ModuleList)
 
@@ -32,11 +33,18 @@ def recompute_activations(model: torch.nn.Module) -> None:
     Raises ModelError for a model without any such chain, and for one whose layers keep running statistics, because
     these would count each batch twice.
     """
-    if any(isinstance(module, _NormBase) and module.track_running_stats for module in model.modules()):
+    own_blocks = [*model.own_blocks().values()] if isinstance(model, ModuleChunk) else []
+    inside = (layer for part in own_blocks or [model] for layer in part.modules())
+    if any(isinstance(module, _NormBase) and module.track_running_stats for module in inside):
         raise ModelError(
             "training.checkpoint_activations=true: a layer such as BatchNorm would count each batch twice in "
             "its running mean: use GroupNorm or LayerNorm instead, or checkpoint_activations=false"
         )
+    if own_blocks:  # a stage of a module that runs its own forward()
+        for block in dict.fromkeys(own_blocks):
+            if next(block.children(), None) is not None:
+                _replace_forward(block, partial(checkpoint, block.forward, use_reentrant=False))
+        return
     chains = list(_outermost_chains(model))
     if not chains:
         raise ModelError(

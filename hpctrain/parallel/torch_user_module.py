@@ -48,6 +48,8 @@ from hpctrain.tracing.torch_pytree import tensors_in
 class UserModule:
     """Implements `Blocks`."""
 
+    _is_in_loop = False  # whether the user's code gets its outputs
+
     def __init__(
         self, module: torch.nn.Module, example_inputs: Any = (), placements: Mapping[str, LayerPlacement] | None = None
     ) -> None:
@@ -113,8 +115,8 @@ class UserModule:
             if world and world.rank:
                 return None
             with standing_in(self._module):
-                placements, in_loop = self._placements or {}, isinstance(self, LoopModule)
-                return check(self._module, placements, self._inputs, self._axes.tensor.size, in_loop=in_loop)
+                placements, degree = self._placements or {}, self._axes.tensor.size
+                return check(self._module, placements, self._inputs, degree, in_loop=self._is_in_loop)
         finally:
             if world:
                 world.comm.idle_barrier()
@@ -227,6 +229,7 @@ class LoopModule(UserModule):
     """
 
     stage: LoopStage | None = None
+    _is_in_loop = True
 
     def __init__(
         self,

@@ -159,6 +159,12 @@ class LoopState(Protocol):
     def end_step(self, number: int) -> None:
         """Undo `begin_step`."""
 
+    def stored(self) -> AbstractContextManager[object]:
+        """Same as `local`, and all tensors are plain ones, as checkpoints read and write them."""
+
+    def count_samples(self, *, counts: bool) -> None:
+        """Whether the samples of this rank count in statistics over all replicas."""
+
     def local(self) -> AbstractContextManager[object]:
         """Context in which all optimizers have only what this rank has."""
 

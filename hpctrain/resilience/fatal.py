@@ -67,15 +67,15 @@ def end_for_lost_rank(loss: BaseException, comm: Communicator) -> NoReturn:
     comm.abort(exit_code(loss))
 
 
-def end_world_on_exceptions(comm: Communicator) -> None:
-    """Install an exception hook: an uncaught exception ends every rank as `end_world` does, and prints a traceback."""
+def end_world_on_exceptions(comm: Communicator, log: Path | None = None) -> None:
+    """Install an exception hook: an uncaught exception ends every rank as `end_world` does."""
     stderr = (
         sys.stderr
     )  # torch.distributed calls this hook with another one, whose text it prints when the hook returns
 
     def end(_: type[BaseException], error: BaseException, __: TracebackType | None) -> None:
         with redirect_stderr(stderr):
-            end_world(error, comm, None)
+            end_world(error, comm, log)
 
     sys.excepthook = end
 

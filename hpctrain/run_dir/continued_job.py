@@ -40,6 +40,8 @@ def load_continued(
     record = _record(run)
     if record is None:
         return LoadedJob(job_of(plain))
+    if record.script:
+        raise SettingsError(f"{record.path.parent} is the run of a script: continue it by starting {record.script[0]}")
     without = {"run.name"} if not run.dir else set()  # the name says where the run is
     local_ranks = record.settings.get("run.local_ranks", 0)
     if by_mpi or num_ranks not in (None, local_ranks) or "run.local_ranks" in plain.given:

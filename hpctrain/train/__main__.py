@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
     from hpctrain.run_dir.continued_job import LoadedJob
-    from hpctrain.train.run import Session
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -86,20 +85,18 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
     except HpctrainError as error:
         return _refuse(error, world.group.rank == 0)
     staged = _stage(job, world)
-    from hpctrain.train.forecast.memory_check import explained
-    from hpctrain.train.run import Session, run_job
+    from hpctrain.train.run import run_job, run_of
 
     keep_freed_memory()
-    session = Session(job, world, staged, loaded.record, loaded.notes)
+    run = run_of(job, world)
     try:
-        status = run_job(session)
-    except BaseException as raised:
-        failure = explained(raised, session.job, world.group.rank)
-        _close(session, failure)
+        run_job(run, loaded, staged)
+    except BaseException as failure:
         if isinstance(failure, StoreUnavailableError) and failure.is_everywhere:
             return _refuse(failure, world.group.rank == 0)
-        end_world(failure, world.group.comm, session.run_dir.rank_log(world.group.rank) if session.run_dir else None)
-    return Preempted.exit_code if status == "preempted" else 0
+        run_dir = run.session.run_dir
+        end_world(failure, world.group.comm, run_dir.rank_log(world.group.rank) if run_dir else None)
+    return Preempted.exit_code if run.summary["status"] == "preempted" else 0
 
 
 def _threads(job: Job) -> int:
@@ -124,8 +121,8 @@ def _start_ranks(size: int, launcher: Launcher) -> int:
 
 
 def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
+    from hpctrain.run.reporters.exports import check_installed
     from hpctrain.run_dir.continued_job import load_continued
-    from hpctrain.train.callbacks.exports import check_installed
 
     try:
         by_mpi = launcher.launched and launcher.name != LOCAL
@@ -167,18 +164,6 @@ def _stage(job: Job, world: World) -> StagedCopies:
     import_from(staged.local)
     world.startup.end("stage")
     return staged
-
-
-def _close(session: Session, error: BaseException) -> None:
-    """Restore the terminal, and write to the run directory that the run failed."""
-    from hpctrain.train.run import write_failure
-
-    summary = write_failure(session, error)
-    try:
-        for callback in session.callbacks:
-            callback.on_end(summary)
-    except Exception as another:  # the first error is the one to report
-        say(f"hpctrain: while ending: {another}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from hpctrain.data.loader import Loader
 from hpctrain.launch.cores import RunQueue, throttled_seconds
 from hpctrain.layout.blocks import proportional_blocks
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.timing.step_timer import StepTimer
+from hpctrain.run.timing.step_timer import StepTimer
 
 CAUSES: Mapping[str, str] = {
     "compute": "its processor computes more slowly",

@@ -12,8 +12,8 @@ from hpctrain.job.settings import Job
 from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
+from hpctrain.run.reporters.exports import check_installed
 from hpctrain.train.build_model import check_sequences
-from hpctrain.train.callbacks.exports import check_installed
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
 

@@ -16,8 +16,8 @@ from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step import MetricSums, StepPasses
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.train.engines.engine import Engine
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import AgreedVotes, Votes, agree
 
 ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
@@ -41,7 +41,8 @@ def train_step(
         put_buffers_back = engine.keep_buffers()
         engine.zero_grad()
         step = StepPasses(engine, plan, batch)
-        step.compute_gradients(synchronizer, timer.passes.timed)
+        with engine.computing(step.micro_batches, trains=True):
+            step.compute_gradients(synchronizer, timer.passes.timed)
         sums = step.sums()
     with timer.section("optimizer"):
         gradient = synchronizer.average()
@@ -59,7 +60,7 @@ def train_step(
 def _evaluate(engine: Engine, plan: Plan, batch: Batch, num_micro_batches: int = 1) -> StepPasses:
     """Compute a batch without training. All ranks of a replica."""
     step = StepPasses(engine, plan, batch, num_micro_batches)
-    with engine.evaluating():
+    with engine.evaluating(), engine.computing(step.micro_batches, trains=False):
         step.evaluate()
     return step
 
@@ -80,7 +81,7 @@ def evaluate(
             if index and is_given_up():
                 return None
             for batch in next(by_global_batch, (index, ()))[1]:  # a rank may have no samples of a batch
-                sums += _evaluate(engine, plan, batch).sums()
+                sums += _evaluate(engine, plan, batch, batch.num_parts).sums()
     totals = group.all_reduce(sums.array(), Op.SUM)
     for axis in ("experts", "pipeline", "tensor"):
         totals = plan.axes[axis].all_reduce(totals, Op.SUM)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,21 +15,20 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader, UnreadBatch
-from hpctrain.data.open import OpenedData
 from hpctrain.data.sources.retries import Retries
-from hpctrain.errors import HpctrainError, InputError
-from hpctrain.job.settings import Parallel, Schedule, Training
-from hpctrain.optim.learning_rate import learning_rate
+from hpctrain.errors import HpctrainError, InputError, NonFiniteLossError
+from hpctrain.job.settings import Parallel, Training
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.model_state import ModelState
+from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
+from hpctrain.run.run import Run
 from hpctrain.train.balance import Balance
-from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
-from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.engines.engine import Engine
+from hpctrain.train.job_task import TrainingData
 from hpctrain.train.step import ADVICE, evaluate, name_non_finite, non_finite_gradient, train_step
-from hpctrain.train.timing.step_statistics import StepStatistics
-from hpctrain.train.timing.step_timer import StepTimer
+from hpctrain.train.task import Callback
 from hpctrain.train.votes import AgreedVotes, Interruption, Votes, late_sums, meet
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
@@ -42,12 +41,12 @@ _MOST_SKIPPED = 10  # maximum number of consecutive skipped steps, or an epoch i
 
 @dataclass
 class Trainer:
-    """One run, from its first step to its end. All ranks create one, and call `run`.
+    """The loop of every job, from its first step to its end. All ranks create one, and call `fit`.
 
     Attributes:
+        run: reports, writes the checkpoints, and has the stop requests.
         training: its length, and when it evaluates.
-        schedule: of the learning rate.
-        lr: the learning rate that the schedule scales.
+        learning_rate: that after a number of steps, of so many in all.
         parallel: the settings of `synchronizer`, with those that were chosen automatically.
         synchronizer: how ranks divide the work; it is already applied to the engine's model.
         engine: model and optimizer.
@@ -55,46 +54,48 @@ class Trainer:
         train_loader: its batches.
         test_loader: makes the batches of the test data for a group of ranks; None if there is no test data for them.
         batch_size: of the global batch.
-        saver: writes the checkpoints.
-        stop_signal: name of the signal that asked this rank to stop; None if there was none.
+        state: the entries of a checkpoint that identify the run.
+        model_state: None if the run tracks the model.
+        model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
         has_perplexity: whether the exponential of the loss is reported.
         expected: the forecast for a step; None if the model was not timed.
         notes: for the user, on how the ranks share the work.
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
         retries: of remote data, whose loaders defer their errors; None: all data are local.
-        callbacks: of rank 0; none on others.
-        step: number of completed steps.
+        callbacks: of the task, on all ranks.
         weights_sha256: hash of the final weights.
         read_error: why ranks have stopped, if it was for remote data; the same on all.
     """
 
+    run: Run
     training: Training
-    schedule: Schedule
-    lr: float
+    learning_rate: Callable[[int, int], float]
     parallel: Parallel
     synchronizer: Synchronizer
     engine: Engine
-    data: OpenedData
+    data: TrainingData
     train_loader: Loader
     test_loader: Callable[[Group], Loader | None]
     batch_size: int
-    saver: CheckpointSaver
-    stop_signal: Callable[[], str | None]
-    timer: StepTimer
+    state: Mapping[str, Any]
+    model_state: ModelState | None
+    model_name: str
+    numbers: str
     has_perplexity: bool = False
     expected: MeshStep | None = None
     notes: Sequence[str] = ()
     balance: Balance | None = None
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
-    step: int = field(default=0, init=False)
-    step_statistics: StepStatistics = field(default_factory=StepStatistics)
-    final: dict[str, float] = field(default_factory=dict)
     weights_sha256: str = field(default="", init=False)
     read_error: HpctrainError | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
+        self.timer, self.final = self.run.timer, self.run.final
+        self.run.epoch_of_step = lambda step: max(step - 1, 0) // self.train_loader.batches_per_epoch
         self._evaluated_step = -1
+        self._evaluation: dict[str, float] = {}  # the newest, until the callbacks have got it
+        self._is_ended = False  # whether `run.stop()` has completed the run
         self._epoch_sums = MetricSums.zero(self.engine.metrics)
         self._meeting: int | None = None  # the step at whose end all ranks meet
         self._votes = Votes()  # votes of all ranks: what to do when they meet
@@ -102,19 +103,25 @@ class Trainer:
         self._unread: tuple[int, HpctrainError] | None = None  # this rank's first failed read, after so many steps
 
     @property
+    def step(self) -> int:
+        """Number of completed steps."""
+        return self.run.num_steps
+
+    @property
     def plan(self) -> Plan:
         """How ranks divide the work."""
         return self.synchronizer.plan
 
-    def start_at(self, step: int, epoch: Mapping[str, float], *, is_newest: bool) -> None:
+    def start_at(self, step: int, state: Mapping[str, Any], *, is_newest: bool) -> None:
         """Continue an earlier run after this number of steps.
 
-        `epoch`: from its checkpoint. `is_newest`: whether this checkpoint is the last one written in this run
+        `state`: that of its checkpoint. `is_newest`: whether this checkpoint is the last one written in this run
         directory.
         """
-        self.step = step
+        self.run.num_steps = step
+        epoch, self._is_ended = state.get("epoch", {}), bool(state.get("is_ended"))
         if is_newest:
-            self.saver.saved_step = step
+            self.run.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
             self._epoch_sums = MetricSums({name: epoch[name] for name in self.engine.metrics}, int(epoch["samples"]))
             self.final.update(_named("train", self._means(self._epoch_sums)))
@@ -129,7 +136,7 @@ class Trainer:
         """The epoch of the next step, from 0."""
         return self.step // self.train_loader.batches_per_epoch
 
-    def run(self) -> str:
+    def fit(self) -> str:
         """Train to the end, or until a rank is asked to stop or cannot read; returns the status of the summary.
 
         All ranks. A checkpoint is on disk when it returns. Raises NonFiniteLossError, CheckpointError, and errors of
@@ -137,21 +144,24 @@ class Trainer:
         and StoreUnavailableError if they were not available for a single step.
         """
         first_step = self.step
-        if 0 < self.step != self.saver.saved_step:
+        if 0 < self.step != self.run.saver.saved_step:
             self._save()  # so that a resumed run continues from here, even if this one fails soon
+        was_ended = self._is_ended
+        for callback in self.callbacks:
+            callback.on_start(self.run, self.engine.module)
         # A run preempted at this step exited before evaluating.
-        stopped = bool(self.step) and self._evaluation_is_due() and self._evaluate_on_the_way()
+        stopped = was_ended or (bool(self.step) and self._evaluation_is_due() and self._evaluate_on_the_way())
         self.timer.end_step()  # earlier time does not belong to the first step
         while self.step < self.total_steps and not stopped:
             stopped = self._run_epoch()
             if self.balance and not stopped and self.step < self.total_steps:
-                self.balance.adjust(lambda message: self._notify(lambda callback: callback.on_note(message)))
+                self.balance.adjust(self.run.note)
                 self.timer.end_step()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
-        stopped = stopped and self.step < self.total_steps
-        if self.saver.saved_step != self.step and not self.read_error:
+        stopped = stopped and self.step < self.total_steps and not self._is_ended
+        if (self.run.saver.saved_step != self.step or self._is_ended != was_ended) and not self.read_error:
             self._save()  # before an evaluation, which may be long
-        with self.synchronizer.consensus():
+        with self.synchronizer.consensus(whole_layers=False):
             if not stopped and not self._evaluate(self.plan.axes["data"]):
                 stopped = True
                 self._note_stop()
@@ -160,6 +170,10 @@ class Trainer:
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
             raise error
+        if not self._is_ended:
+            self._call_back_evaluation()
+        for callback in () if stopped else self.callbacks:
+            callback.on_end(self.run, self.engine.module)
         return "preempted" if stopped else "completed"
 
     def _run_epoch(self) -> bool:
@@ -206,39 +220,59 @@ class Trainer:
         unread = [own for own in self.plan.world.comm.gather_objects(self._unread) if own]
         if unread:
             self.retries.cancel()  # the prefetcher may still be trying
-            self.step = min(self.step, *(step for step, _ in unread))
+            self.run.num_steps = min(self.step, *(step for step, _ in unread))
             errors = [error for _, error in unread]
             self.read_error = next((error for error in errors if isinstance(error, InputError)), errors[0])
             self.read_error.is_everywhere = True
         return bool(unread)
 
+    def _agree_on_end(self) -> bool:
+        """Whether a callback has called `run.stop()` on some rank. All ranks."""
+        if self.callbacks:
+            self._is_ended = bool(self.plan.world.all_reduce(np.array([self.run.wants_end], np.int64), Op.MAX)[0])
+        return self._is_ended
+
+    def _call_back_evaluation(self) -> None:
+        metrics, self._evaluation = self._evaluation, {}
+        for callback in self.callbacks if metrics else ():
+            callback.on_evaluate(self.run, self.engine.module, metrics)
+
     def _save_and_stop(self) -> None:
-        if 0 < self.step != self.saver.saved_step:
+        if self._agree_on_end():
+            return
+        if 0 < self.step != self.run.saver.saved_step:
             self._save()  # first, because the job may be killed soon after a signal
         self._note_stop()
 
     def _run_step(self, batch: Batch) -> bool:
-        rate = learning_rate(self.schedule, self.lr, self.step, self.total_steps, self.plan.num_replicas)
-        mine = Votes(stop=self.stop_signal() is not None or self._unread is not None, save=self.saver.is_due_by_time())
+        run, rate = self.run, self.learning_rate(self.step, self.total_steps)
+        mine = Votes(
+            stop=bool(run.stop_request) or run.wants_end or self._unread is not None,
+            save=run.wants_checkpoint or run.saver.is_due_by_time(),
+        )
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
         if agreed.is_finite:
             self._num_skipped = 0
         else:
             self._handle_non_finite(batch, agreed)
-        self.step += 1
+        self.run.num_steps += 1
         seconds = self.timer.end_step()
         together = self._meet(agreed.votes)
         late = late_sums(self.plan, self.engine.metrics) if together else MetricSums.zero(self.engine.metrics)
         self._epoch_sums += agreed.sums + late if agreed.is_finite else late
         stops = together and self._votes.stop
-        saves = together and (self._votes.save or self.saver.is_due_by_steps(self.step))
+        saves = together and (self._votes.save or self.run.saver.is_due_by_steps(self.step))
         record = self._record(batch, agreed.sums + late, rate, seconds)
-        self._notify(lambda callback: callback.keep_step(record))
-        if together and not self.plan.execution_mode.together:
+        self.run.report(lambda reporter: reporter.keep_step(record))
+        for callback in self.callbacks:
+            callback.on_step(run, self.engine.module, record.metrics)
+        if self.plan.execution_mode.together:
+            stops = stops or self._agree_on_end()
+        elif together:
             stops = self._agree_on_read_error() or stops
         if stops:
             self._save_and_stop()
-        self._notify(lambda callback: callback.on_step(record))
+        self.run.report(lambda reporter: reporter.on_step(record))
         if saves and not stops:
             self._save()
         return stops
@@ -247,7 +281,7 @@ class Trainer:
         """Whether all ranks are together after this step, because one of them voted. All ranks that step together."""
         if self._meeting == self.step - 1:
             self._meeting = None  # the meeting is over
-        is_last, saves = self.step == self.total_steps, self.saver.is_due_by_steps(self.step)
+        is_last, saves = self.step == self.total_steps, self.run.saver.is_due_by_steps(self.step)
         is_due = votes or self.plan.execution_mode.has_met or is_last or saves
         if self._meeting is None and is_due:
             self._meeting, self._votes = meet(self.plan, self.step, votes)
@@ -257,12 +291,9 @@ class Trainer:
         if self.retries is not None:
             self.retries.cancel()
         if self.read_error is not None:
-            self._notify(lambda callback: callback.on_note(f"{self.read_error}: stops after step {self.step}"))
+            self.run.note(f"{self.read_error}: stops after step {self.step}")
             return
-        names = self.plan.world.comm.gather_objects(self.stop_signal())
-        asked = {name: [rank for rank, other in enumerate(names) if other == name] for name in names if name}
-        words = " and ".join(f"{name} (rank {', '.join(map(str, ranks))})" for name, ranks in asked.items())
-        self._notify(lambda callback: callback.on_note(f"asked to stop by {words}: stops after step {self.step}"))
+        self.run.note_stop()
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
         if agreed.has_finite_loss:
@@ -281,14 +312,14 @@ class Trainer:
             )
             raise error
         note = f"step {self.step + 1} skipped: {error}"
-        self._notify(lambda callback: callback.on_note(note))
-        if not self.callbacks:  # if ranks do not step together, no other rank knows it
+        self.run.note(note)
+        if not self.run.reporters:  # if ranks do not step together, no other rank knows it
             log.warning("%s", note)
 
     def _record(self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float]) -> StepRecord:
         # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
         is_first = not any(self.plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
-        self.step_statistics.add(seconds, len(batch) if is_first else 0)
+        self.run.statistics.add(seconds, len(batch) if is_first else 0)
         if self.balance:
             self.balance.add(seconds, len(batch))
         self.final.update(_named("train", self._means(self._epoch_sums)))
@@ -307,7 +338,7 @@ class Trainer:
 
     def _means(self, sums: MetricSums) -> dict[str, float]:
         """The mean of each metric; the perplexity is computed from one of them."""
-        means = sums.means()
+        means = self.engine.means(sums)
         return {**means, "perplexity": float(np.exp(means["loss"]))} if self.has_perplexity else means
 
     def _evaluation_is_due(self) -> bool:
@@ -325,10 +356,13 @@ class Trainer:
         if not mode.evaluates or self.step >= self.total_steps:  # at the end, all ranks evaluate
             return False
         together = mode.evaluators.size == self.plan.axes["data"].size
-        with self.synchronizer.consensus() if together else nullcontext():
+        with self.synchronizer.consensus(whole_layers=False) if together else nullcontext():
             stops = not self._evaluate(mode.evaluators) and together
         if stops:
             self._save_and_stop()
+        else:
+            self._call_back_evaluation()
+            stops = mode.together and self._agree_on_end()
         self.timer.end_step()  # time of the evaluation does not belong to the next step
         return stops
 
@@ -343,7 +377,7 @@ class Trainer:
         start, mode = time.perf_counter(), self.plan.execution_mode
         everybody = self.plan.world if group is self.plan.axes["data"] else group
         interruption = Interruption(
-            everybody, lambda: self.stop_signal() is not None or loader.error is not None or mode.is_waited_for()
+            everybody, lambda: bool(self.run.stop_request) or loader.error is not None or mode.is_waited_for()
         )
         sums = evaluate(self.engine, self.plan, group, loader, self.batch_size, interruption.is_agreed)
         if loader.error is not None:
@@ -353,28 +387,28 @@ class Trainer:
             return False
         self._evaluated_step = self.step
         means = self._means(sums)
-        self.final.update(_named("test", means))
+        self._evaluation = _named("test", means)
+        self.final.update(self._evaluation)
         record = EvaluationRecord(
             step=self.step,
-            epoch=max(self.step - 1, 0) // self.train_loader.batches_per_epoch,
+            epoch=self.run.epoch_of_step(self.step),
             loss=means.pop("loss"),
             accuracy=means.pop("accuracy", None),
             samples=sums.samples,
             seconds=time.perf_counter() - start,
             more={**_named("test", means), **self.plan.weight_sync.metrics()},
         )
-        self._notify(lambda callback: callback.on_evaluate(record))
+        self.run.report(lambda reporter: reporter.on_evaluate(record))
         return True
 
     def _save(self) -> None:
         epoch = {**self._epoch_sums.metrics, "samples": self._epoch_sums.samples}
-        location = self.saver.save(self.step, epoch)
-        self._notify(lambda callback: callback.on_checkpoint(self.step, location))
-        self.timer.end_step()  # time of the checkpoint does not belong to the next step
-
-    def _notify(self, event: Callable[[Callback], None]) -> None:
-        for callback in self.callbacks:
-            event(callback)
+        state = {"epoch": epoch, **self.state, **({"is_ended": True} if self._is_ended else {})}
+        try:
+            self.run.write_checkpoint(state, *([self.model_state.snapshots()] if self.model_state else []))
+        except NonFiniteLossError as error:
+            error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
+            raise
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

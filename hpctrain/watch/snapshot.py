@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import HpctrainError, Preempted
+from hpctrain.run.reporters.metric_history import MetricHistory
+from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.run_log import RunLog, RunStart
-from hpctrain.train.callbacks.callback import RunInfo
-from hpctrain.train.callbacks.metric_history import MetricHistory
 from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
 from hpctrain.whole_file import read_json_object
 

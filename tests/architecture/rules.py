@@ -55,9 +55,10 @@ MAY_IMPORT = {
         "launch",
     },
 }
+MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "layers", "models"}
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
-MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "train"}
+MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
@@ -88,7 +89,8 @@ ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
-    *("train.build_trainer", "train.build_model"),  # give each component its sections
+    *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
+    *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.preflight", "train.forecast.memory_check"),  # check one, and name its settings in messages
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several

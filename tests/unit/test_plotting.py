@@ -10,7 +10,7 @@ import pytest
 from matplotlib.font_manager import fontManager
 
 from hpctrain.plotting import drawable, plain_matplotlib
-from hpctrain.train.callbacks.picture import new_figure, write_picture
+from hpctrain.run.reporters.picture import new_figure, write_picture
 
 
 @pytest.fixture(autouse=True)

@@ -32,7 +32,7 @@ import numpy as np
 from hpctrain.collectives.all_gather import all_gather_text_steps
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NodeCollectives
-from hpctrain.comm.background import Condition, Task
+from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.backoff import Backoff, work_while_waiting
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.rank_ranges import listed_by_rank
@@ -86,7 +86,7 @@ class Operation:
     said: Announcement
     steps: Callable[[Communicator], Steps[Any]] | None = None
     arrays: Sequence[np.ndarray] = ()
-    task: Task[Any] | None = field(default=None, init=False)
+    task: BackgroundTask[Any] | None = field(default=None, init=False)
     submitted: float = field(default=0.0, init=False)  # by `time.perf_counter`
 
 
@@ -112,13 +112,13 @@ class Negotiation:
         self._lock = threading.Lock()  # protects the next three
         self._own: dict[str, Operation] = {}  # operations that have not started
         self._unsaid: list[Operation] = []
-        self._rounds: Task[None] | None = None
+        self._rounds: BackgroundTask[None] | None = None
         self._threads: dict[int, threading.Thread] = {}  # threads that have submitted something, or waited
         self._waiting: dict[int, float] = {}  # threads that wait for operations that have not started, and since when
         self._heard: dict[str, dict[int, Announcement]] = {}  # by name and rank
         self._joined: list[int] = []  # ranks that have joined, in this order
         # started operations, which the worker keeps alive until they end
-        self._under_way: WeakSet[Task[Any]] = WeakSet()
+        self._under_way: WeakSet[BackgroundTask[Any]] = WeakSet()
 
     @property
     def waiting(self) -> list[str]:
@@ -330,7 +330,7 @@ class Negotiation:
         if operation is not None:
             operation.task = self._start(TIMELINE.timed(name, operation.said.kind, operation.submitted, steps))
 
-    def _start(self, steps: Steps[T]) -> Task[T]:
+    def _start(self, steps: Steps[T]) -> BackgroundTask[T]:
         task = self._group.worker.start(steps)
         self._under_way.add(task)
         return task
@@ -345,7 +345,7 @@ class Negotiation:
 
     def _begin_sums(self, sums: list[Announcement]) -> None:
         """Short arrays of one dtype are sent together, and ranks that have joined add zeros."""
-        under_way: dict[str, list[Task[None]]] = {said.name: [] for said in sums}
+        under_way: dict[str, list[BackgroundTask[None]]] = {said.name: [] for said in sums}
         with self._lock:
             operations = {said.name: self._own.get(said.name) for said in sums}
         summands = []
@@ -376,10 +376,10 @@ class Negotiation:
         why = repr(failure) if isinstance(failure, Exception) else "this rank has left"
         for operation in failed:
             problem = f"{operation.said.name} had not begun on all ranks: {why}"
-            operation.task = Task(_raise(HorovodInternalError(problem)))
+            operation.task = BackgroundTask(_raise(HorovodInternalError(problem)))
 
 
-def _after(tasks: list[Task[None]]) -> Steps[None]:
+def _after(tasks: list[BackgroundTask[None]]) -> Steps[None]:
     for task in tasks:
         yield task
         task.wait()

@@ -24,7 +24,7 @@ from typing import Any
 from weakref import WeakSet
 
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
-from hpctrain.comm.background import Condition, Task
+from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_callbacks import started_by_callback
 from hpctrain.compat.torch_distributed.torch_collectives import TensorCollectives
@@ -43,7 +43,7 @@ class CollectiveOrder:
         self._collectives = collectives
         self._numbers = count()  # threads may start collectives at the same time, as checkpoints in the background do
         self._others: WeakSet[Any] = WeakSet()  # other groups whose callbacks start collectives here
-        self._tasks: dict[str, Task[Any]] = {}  # in the order in which they were started
+        self._tasks: dict[str, BackgroundTask[Any]] = {}  # in the order in which they were started
         self._agreed = ""  # the next collective, if ranks tried different ones
         self._lock = threading.Lock()  # protects the last two
 
@@ -66,9 +66,11 @@ class CollectiveOrder:
             )
         return f"other:{caller.next_name()}"
 
-    def start(self, name: str, steps: Steps[Any], recorded: Callable[[], AbstractContextManager[object]]) -> Task[Any]:
+    def start(
+        self, name: str, steps: Steps[Any], recorded: Callable[[], AbstractContextManager[object]]
+    ) -> BackgroundTask[Any]:
         """A task for `steps`, which use those of `in_turn`; the caller passes it to a worker, or waits for it."""
-        task = Task(steps, recorded)
+        task = BackgroundTask(steps, recorded)
         with self._lock:
             self._tasks[name] = task
         return task

@@ -13,7 +13,7 @@ from torch.distributed import DistBackendError, ProcessGroup, Work
 
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_collectives import NOT_OPEN, NodeCollectives, OpenArray
-from hpctrain.comm.background import Condition, Task
+from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_buckets import Buckets
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin
@@ -77,7 +77,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         self._buckets = Buckets()
         self._order = CollectiveOrder(self._collectives)
         self._messages = PointToPoint(group.comm, self._collectives)
-        self._leaving: Task[None] | None = None
+        self._leaving: BackgroundTask[None] | None = None
         if group.comm.native is not None:  # without MPI the others notice that a rank has ended
             background.leaves.add(self.leave)
 
@@ -406,7 +406,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         """Start a message immediately, so that messages between two ranks stay in order."""
         self._check_open(kind)
         work = BackgroundWork(self._background, kind, self._timeout, list(result))
-        task = Task(work.steps(steps(work), written), partial(self.group.calls.piece, kind))
+        task = BackgroundTask(work.steps(steps(work), written), partial(self.group.calls.piece, kind))
         return work.begin(task, in_background=not task.test())
 
     def _check_open(self, kind: str) -> None:
@@ -427,7 +427,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         """Applies to operations that are started later."""
         self._timeout = timeout
 
-    def leave(self) -> Task[None]:
+    def leave(self) -> BackgroundTask[None]:
         """Start to leave the group, unless that is done: ranks that wait for this one get an error."""
         if self._leaving is None:
             self._messages.leave()

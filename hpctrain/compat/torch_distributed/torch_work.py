@@ -14,7 +14,7 @@ import torch
 from torch._C._autograd import _profiler_enabled
 from torch.distributed import DistBackendError, Work
 
-from hpctrain.comm.background import HOW_TO_GET_THREADS, BackgroundWorker, Task, limited_thread_level
+from hpctrain.comm.background import HOW_TO_GET_THREADS, BackgroundTask, BackgroundWorker, limited_thread_level
 from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin, name_callbacks
 from hpctrain.compat.torch_distributed.torch_operands import Operand
@@ -41,7 +41,7 @@ class Background:
         self.worker = BackgroundWorker(seconds_to_yield=2e-4)
         self.callbacks = ThreadPoolExecutor(_MOST_CALLBACKS, "hpctrain callbacks")
         # for each open process group, a function that starts to leave it
-        self.leaves: set[Callable[[], Task[None]]] = set()
+        self.leaves: set[Callable[[], BackgroundTask[None]]] = set()
         self._owner = os.getpid()
 
     def end(self) -> None:
@@ -71,7 +71,7 @@ class BackgroundWork(Work):
         self._timeout = timeout
         self._result = result
         self._origin = origin
-        self._task: Task[Any]
+        self._task: BackgroundTask[Any]
         self._in_background = False
         self._future: torch.futures.Future[Result] | None = None
         self._lock = threading.Lock()  # protects the future
@@ -98,7 +98,7 @@ class BackgroundWork(Work):
         else:
             self._end(None)
 
-    def begin(self, task: Task[Any], in_background: bool) -> BackgroundWork:
+    def begin(self, task: BackgroundTask[Any], in_background: bool) -> BackgroundWork:
         """`task` runs these steps: in the background, or when `wait` is called. Returns this object."""
         self._task = task
         if in_background:

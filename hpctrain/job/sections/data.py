@@ -142,6 +142,7 @@ class Data(Section):
         "if number and shape of the samples are the same",
     )
     prefetch: int = Field(2, ge=0, description="batches prepared in the background; 0: none")
+    workers: int = Field(0, ge=0, le=1024, description="tasks: processes of each rank that read samples; 0: none")
     retries: int = Field(
         7,
         ge=0,

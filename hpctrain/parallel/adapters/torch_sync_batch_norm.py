@@ -86,19 +86,22 @@ def refuse_training(model: torch.nn.Module, reason: str) -> None:
             raise ModelError(f'the layer "{name}" (SyncBatchNorm) needs all samples of a step at once, but {reason}')
 
 
+def count_samples(model: torch.nn.Module, *, counts: bool) -> None:
+    """Whether the samples of this rank count in the statistics of the SyncBatchNorm layers from now on."""
+    for module in filter(_REPLICAS.__contains__, model.modules()):
+        _REPLICAS[module].has_samples = counts
+
+
 @contextmanager
 def without_samples(model: torch.nn.Module) -> Iterator[None]:
     """Context for passes of a placeholder, which do not count in the statistics of normalisation layers."""
     norms = [module for module in model.modules() if isinstance(module, _NormBase)]
-    synced = [_REPLICAS[norm] for norm in norms if norm in _REPLICAS]
     buffers = [(buffer, buffer.clone()) for norm in norms if norm not in _REPLICAS for buffer in norm.buffers()]
-    for replicas in synced:
-        replicas.has_samples = False
+    count_samples(model, counts=False)
     try:
         yield
     finally:
-        for replicas in synced:
-            replicas.has_samples = True
+        count_samples(model, counts=True)
         for now, before in buffers:
             now.data.copy_(before)  # through `data`: autograd has kept them too, but does not use them
 

@@ -32,7 +32,7 @@ from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.tracing.torch_pytree import call_with, is_tensor, tensors_in
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception
 
@@ -73,6 +73,9 @@ def forward_backward(
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
     synchronizer = synchronizer_of(model, "forward_backward()")
+    if synchronizer.has_filler:  # of a run's loader
+        synchronizer.num_fillers_left_out += 1
+        inputs, targets, weights = each_tensor((inputs, targets, weights), lambda x: x[:0] if x.dim() else x)
     return run_passes(synchronizer, model, loss_fn, inputs, targets, weights)
 
 

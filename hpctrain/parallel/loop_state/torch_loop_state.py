@@ -16,11 +16,13 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_state import TorchState
+from hpctrain.parallel.adapters.torch_sync_batch_norm import count_samples
 from hpctrain.parallel.loop_state.torch_loaded_parts import check_model_parts
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
 from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
+from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.registry import unregister_cut
 
@@ -90,6 +92,16 @@ class TorchLoopState:
         finally:
             for view in self._views:
                 view.end_step()
+
+    @contextmanager
+    def stored(self) -> Iterator[None]:
+        """See `LoopState`."""
+        with self.local(), plain():
+            yield
+
+    def count_samples(self, *, counts: bool) -> None:
+        """For SyncBatchNorm."""
+        count_samples(self._model, counts=counts)
 
     def with_master_weights(self, *, rank0_only: bool) -> AbstractContextManager[object]:
         """They are gathered at once: ranks may wait for each other while one saves the model."""

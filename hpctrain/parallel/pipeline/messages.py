@@ -91,20 +91,26 @@ class StageMessages:
         # A group of its own: messages that an exception has left there are never taken for those of another model.
         self._group = group.split(0, group.rank)
         self.is_under_way = False
-        self._kinds: dict[int, Kind] = {}  # kinds by tag
+        self._kinds: dict[tuple[int, int], Kind] = {}  # by `_slot`
+        self._is_ragged = False
         self._kinds_for = {0: self._kinds}  # by the kind of the inputs
         self._departures: list[Any] = []
         self._on_node: NodeMessages | None = None
         with suppress(SharedMemoryError):  # ranks in separate containers use MPI
             self._on_node = NodeMessages(self._group.comm, self._group.node_comm)
 
-    def begin(self, inputs: int) -> None:
+    def begin(self, inputs: int | None) -> None:
         """Start a step of a loop, whose activations may have another shape or dtype than in the last one.
 
-        `inputs`: a number that identifies the kind of the inputs of the model, the same on all stages.
+        `inputs`: a number that identifies the kind of the inputs of the model, the same on all stages. None: each
+        micro-batch has its own, as sequences that are padded to their longest.
         """
-        self._kinds = self._kinds_for.setdefault(inputs, {})
-        self.is_under_way = True
+        self._kinds = {} if inputs is None else self._kinds_for.setdefault(inputs, {})
+        self._is_ragged, self.is_under_way = inputs is None, True
+
+    def _slot(self, data: Data) -> tuple[int, int]:
+        """The same for all arrays that must be of one kind."""
+        return tag_of_kind(data), data.micro_batch if self._is_ragged else 0
 
     def send(self, data: Data, array: Any, num_samples: int, peer: int) -> None:
         """Send an array with this number of samples to the stage `peer`; it must not be changed before `finish`.
@@ -121,7 +127,7 @@ class StageMessages:
 
     def cancel(self, data: Data, peer: int) -> None:
         """Send a message instead of an array: if the stage `peer` waits for the array, it raises CommunicationError."""
-        is_announced = tag_of_kind(data) in self._kinds
+        is_announced = self._slot(data) in self._kinds
         tag = tag_of(data) if is_announced else tag_of_kind(data)
         if way := self._way_to(peer):
             way.cancel(peer, tag)
@@ -132,7 +138,7 @@ class StageMessages:
         """Start to receive an array with this number of samples; for the first of its kind, when it is waited for."""
         array = (
             self._begin(data, num_samples, peer, empty)
-            if tag_of_kind(data) in self._kinds
+            if self._slot(data) in self._kinds
             else partial(self._first, data, num_samples, peer, empty)
         )
         name = "activations" if isinstance(data, Activation) else "gradients"
@@ -187,7 +193,7 @@ class StageMessages:
 
     def _begin(self, data: Data, num_samples: int, peer: int, empty: Empty) -> Callable[[], Any]:
         """Returns a function that waits for the array."""
-        kind = self._kinds[tag_of_kind(data)]
+        kind = self._kinds[self._slot(data)]
         shape = num_samples, *kind.lengths
         array = empty(tuple(shape[axis] for axis in kind.order), kind.dtype)
         wait = self._start_recv(bits_of(array), peer, tag_of(data))
@@ -195,10 +201,10 @@ class StageMessages:
 
     def _first(self, data: Data, num_samples: int, peer: int, empty: Empty) -> Any:
         tag = tag_of_kind(data)
-        if tag not in self._kinds:
+        if self._slot(data) not in self._kinds:
             header = np.zeros(1, _HEADER)
             self._start_recv(header.view(np.uint8), peer, tag)()
-            self._kinds[tag] = Kind.decode(header)
+            self._kinds[self._slot(data)] = Kind.decode(header)
         return self._begin(data, num_samples, peer, empty)()
 
     def _announced_kind(self, data: Data, array: Any, peer: int) -> Kind:
@@ -206,10 +212,10 @@ class StageMessages:
         accordingly.
         """
         tag, kind = tag_of_kind(data), Kind.of(array)
-        if tag not in self._kinds:
+        if self._slot(data) not in self._kinds:
             self._start_send(kind.encode().view(np.uint8), peer, tag)
-            self._kinds[tag] = kind
-        announced = self._kinds[tag]
+            self._kinds[self._slot(data)] = kind
+        announced = self._kinds[self._slot(data)]
         if (announced.dtype, announced.lengths) != (kind.dtype, kind.lengths):
             raise ModelError(
                 f"part {data.chunk} of the model first returned {announced}, and now {kind}, for inputs of the same "

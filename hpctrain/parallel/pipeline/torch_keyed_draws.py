@@ -106,6 +106,8 @@ class KeyedDraws:
         has_drawn: whether a pass has used its key.
     """
 
+    draws_type = PassDraws
+
     def __init__(self, chunks: Mapping[int, ModuleChunk], device: torch.device) -> None:
         self.has_drawn = False
         first = next(iter(chunks.values()))
@@ -129,13 +131,13 @@ class KeyedDraws:
         """
         kind = chunk, self._module.training
         is_known = any(layer.training and _probability(layer) for layer in self._other_layers[chunk])
-        draws = PassDraws(key, ids, is_known or self._needs_mode.get(kind, False))
+        draws = self.draws_type(key, ids, is_known or self._needs_mode.get(kind, False))
         spare = inputs if kind in self._needs_mode else each_tensor(inputs, torch.clone)  # layers may change them
         versions = _versions(spare)
         self._needs_mode.setdefault(kind, False)
         result, is_keyed = self._attempt(chunk, draws, compute, inputs)
         if not is_keyed and not draws.in_mode and _versions(spare) == versions:
-            self._needs_mode[kind], draws = True, PassDraws(key, ids, in_mode=True)
+            self._needs_mode[kind], draws = True, self.draws_type(key, ids, in_mode=True)
             del result
             result, is_keyed = self._attempt(chunk, draws, compute, spare)
         if not is_keyed:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from hpctrain.data.batch import Batch
 from hpctrain.parallel.pipeline.executor import Chunks
+from hpctrain.parallel.step import MetricSums
 
 
 class Engine(Chunks, Protocol):
@@ -19,12 +21,18 @@ class Engine(Chunks, Protocol):
     optimizer: Any
 
     @property
+    def module(self) -> Any:
+        """What callbacks get: `model`, or for a task the whole one."""
+
+    @property
     def device(self) -> str:
         """A description of the device, e.g. "cpu"."""
 
-    @property
-    def num_weights(self) -> int:
-        """Number of trained weights."""
+    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
+        """Context for all passes of one batch. All ranks of a replica; if it `trains`, all that step together."""
+
+    def means(self, sums: MetricSums) -> dict[str, float]:
+        """The figures to report for these sums of its `metrics`."""
 
     def prepare_backward(self, num_passes: int, in_halves: bool) -> None:
         """Prepare for steps with this number of backward passes. Applies to later forward passes.
@@ -43,11 +51,19 @@ class Engine(Chunks, Protocol):
         Returns a function that restores it.
         """
 
-    def saved_bytes(self, forward: Callable[[], Any]) -> int:
-        """Bytes that the forward pass made by this function keeps for its backward pass, without weights."""
-
     def zero_grad(self) -> None:
         """Delete the gradients."""
 
     def step(self, learning_rate: float) -> None:
         """Update the weights; this includes the communication of gradients and weights."""
+
+
+class BuiltInEngine(Engine, Protocol):
+    """That of a built-in task, whose metrics are means over samples, and whose blocks can be measured."""
+
+    @property
+    def num_weights(self) -> int:
+        """Number of trained weights."""
+
+    def saved_bytes(self, forward: Callable[[], Any]) -> int:
+        """Bytes that the forward pass made by this function keeps for its backward pass, without weights."""

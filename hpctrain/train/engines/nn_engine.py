@@ -16,6 +16,7 @@ from hpctrain.nn.dropout import Dropout
 from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
+from hpctrain.parallel.step import MetricSums
 
 
 @dataclass
@@ -40,7 +41,7 @@ class NnPass:
 
 
 class NnEngine:
-    """Implements `Engine` with a model of `hpctrain.nn` and an optimizer of `hpctrain.optim`; `xp` is their library."""
+    """Implements `BuiltInEngine` with `hpctrain.nn` and `hpctrain.optim`; `xp` is their library."""
 
     def __init__(
         self,
@@ -73,6 +74,19 @@ class NnEngine:
         if self._xp is np:
             return "cpu"
         return f"cuda:{self._xp.cuda.runtime.getDevice()}"
+
+    @property
+    def module(self) -> Any:
+        """The blocks of this rank."""
+        return self.model
+
+    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
+        """Nothing needs to be done."""
+        return nullcontext()
+
+    def means(self, sums: MetricSums) -> dict[str, float]:
+        """Over samples."""
+        return sums.means()
 
     @property
     def num_weights(self) -> int:

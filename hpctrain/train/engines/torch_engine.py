@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -16,12 +16,14 @@ from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_experts import Experts
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
+from hpctrain.parallel.step import MetricSums
+from hpctrain.run.device import describe_device
 from hpctrain.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
 
 
 class TorchEngine(TorchChunks):
-    """Implements `Engine`. Batches are copied to the device of the model."""
+    """Implements `BuiltInEngine`. Batches are copied to the device of the model."""
 
     def __init__(
         self,
@@ -55,9 +57,20 @@ class TorchEngine(TorchChunks):
     @property
     def device(self) -> str:
         """E.g. "cpu" or "cuda:0 (NVIDIA H100)"."""
-        if self._torch_device.type == "cuda":
-            return f"{self._torch_device} ({torch.cuda.get_device_name(self._torch_device)})"
-        return str(self._torch_device)
+        return describe_device(self._torch_device)
+
+    @property
+    def module(self) -> Any:
+        """The blocks of this rank."""
+        return self.model
+
+    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
+        """Nothing needs to be done."""
+        return nullcontext()
+
+    def means(self, sums: MetricSums) -> dict[str, float]:
+        """Over samples."""
+        return sums.means()
 
     @property
     def num_weights(self) -> int:

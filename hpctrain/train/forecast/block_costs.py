@@ -27,7 +27,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_engine import Build
-from hpctrain.train.engines.engine import Engine
+from hpctrain.train.engines.engine import BuiltInEngine
 
 _SECONDS = 0.3  # about so long all blocks together are timed, unless two passes of each take longer
 _FEWEST_PASSES, _MOST_PASSES = 3, 25  # of each block; the first one warms up
@@ -52,7 +52,7 @@ class TimingSetup:
     optimizer: Optimizer
     data: OpenedData
     group: Group
-    build_engine: Callable[[Build], Engine]
+    build_engine: Callable[[Build], BuiltInEngine]
 
 
 def measure_blocks(
@@ -121,7 +121,7 @@ def measure_model(setup: TimingSetup, blocks: Blocks, num_samples: int) -> Block
     return block.cost(setup, engine.num_weights, _SECONDS)
 
 
-def _build(setup: TimingSetup, build: Build) -> Engine:
+def _build(setup: TimingSetup, build: Build) -> BuiltInEngine:
     """Build blocks in the precision of the plan."""
     engine = setup.build_engine(build)
     if sixteen_bits := Precision(setup.training.precision).sixteen_bits:
@@ -144,7 +144,7 @@ class _Block:
     Each communication that a pass would need is appended to `exchanges`.
     """
 
-    engine: Engine
+    engine: BuiltInEngine
     batch: Batch
     index: int
     inputs: Any

@@ -9,11 +9,11 @@ from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.forecast.block_costs import TimingSetup, median_seconds
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 _LONG_SECONDS = 0.05  # time of a timed step above which the overhead of some milliseconds is negligible

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from support.saved_state import SavedState
 from support.several_nodes import NodesOfOne, SeveralNodes
 from support.small_job import SAMPLES, learnable_batch, loss_of, make_model
+from support.trainers import trainer_of
 
 from hpctrain import Group
 from hpctrain.checkpoint import snapshot
@@ -24,7 +25,6 @@ from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import read
 from hpctrain.comm.solo import Solo
 from hpctrain.job.load import load_job, load_parallel
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
 from hpctrain.layout.blocks import block
 from hpctrain.nn.linear import Linear
@@ -34,11 +34,7 @@ from hpctrain.optim.adam import Adam
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.resume import resume
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.trainer import Trainer
 
 STEPS = 2  # before the checkpoint, and after it
@@ -173,9 +169,7 @@ def make_trainer(world: World, repository: Path, folder: Path, settings: list[st
     job = load_job(
         repository / "jobs" / "digits_cnn.toml", [*small, *(its.replace("=2", f"={degree}") for its in settings)]
     )
-    return build_trainer(
-        job, world, StagedCopies(), RunDir(folder), StopRequest(), StepTimer(world.group.traffic), lambda text: None
-    )
+    return trainer_of(job, world, folder)
 
 
 @pytest.mark.many_cases
@@ -207,7 +201,7 @@ def test_any_job_goes_on_from_any_other(
                     np.testing.assert_allclose(
                         found, checkpoint.read(name), rtol=1e-14, err_msg=f"{first}, {second}: {name}"
                     )
-            trainer.run()
+            trainer.fit()
             trainer.plan.close()
         part.close()
         world.group.barrier()
@@ -215,7 +209,7 @@ def test_any_job_goes_on_from_any_other(
         alone = replace(world, group=world.group.alone())
         serial = make_trainer(alone, repository, tmp_path / "serial", engine, 2 * STEPS)
         resume(serial, read(folder / "checkpoints" / f"step-{STEPS:08d}", Solo()))
-        serial.run()
+        serial.fit()
         found = read(folder / "checkpoints" / f"step-{2 * STEPS:08d}", Solo())
         for name, expected in SavedState.of(serial.plan.world, serial.synchronizer).values.items():
             np.testing.assert_allclose(
@@ -238,7 +232,7 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
         here = replace(world, group=placed, comm=placed.comm)
         trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
         notes = resume(trainer, read(saved, placed.comm)) if resumes else ()
-        trainer.run()
+        trainer.fit()
         with trainer.synchronizer.consensus():
             found = trainer.synchronizer.weights_sha256()  # raises if ranks differ
         trainer.plan.close()
@@ -272,7 +266,7 @@ def test_nodes_that_compress_linearly_train_like_ranks_that_do(
         here = replace(world, group=placed, comm=placed.comm)
         trainer = make_trainer(here, repository, folder / sync, settings, STEPS)
         assert trainer.plan.gradient_sync.has_node_state == (sync == "auto")
-        trainer.run()
+        trainer.fit()
         found.append(SavedState.of(placed, trainer.synchronizer).values)
         trainer.plan.close()
         placed.close()

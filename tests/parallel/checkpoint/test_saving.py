@@ -7,15 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.trainers import trainer_of
 
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.job.load import load_job
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.train.build_trainer import build_trainer
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.trainer import Trainer
 
 WIDTH, DEPTH = 512, 16
@@ -26,9 +22,8 @@ def trained(world: World, repository: Path, folder: Path, *settings: str) -> Tra
     """A job that has made two steps, and has written a checkpoint."""
     settings = ("training.max_steps=2", "training.evaluate_every=0", "model.kind=mlp", *settings)
     job = load_job(repository / "jobs" / "digits_cnn.toml", settings)
-    timer = StepTimer(world.group.traffic)
-    trainer = build_trainer(job, world, StagedCopies(), RunDir(folder), StopRequest(), timer, pytest.fail)
-    trainer.run()
+    trainer = trainer_of(job, world, folder)
+    trainer.fit()
     return trainer
 
 
@@ -71,7 +66,7 @@ def test_weights_that_are_not_finite_replace_no_checkpoint(
     trainer = trained(world, repository, folder, *settings)
     if world.group.rank == world.group.size - 1:
         trainer.synchronizer._trainable.owned_weights()[0][-1] = np.nan
-    trainer.step += 1
+    trainer.run.num_steps += 1
     with pytest.raises(NonFiniteLossError, match=r"after step 3 the weights \S+ are not finite.* earlier checkpoint"):
         trainer._save()
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000002"]

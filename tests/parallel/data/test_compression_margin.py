@@ -12,14 +12,11 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from support.trainers import trainer_of
 
 from hpctrain.job.load import load_job
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
-from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.train.build_trainer import build_trainer
-from hpctrain.train.timing.step_timer import StepTimer
 
 pytestmark = pytest.mark.many_cases
 
@@ -54,9 +51,8 @@ def train(world: World, repository: Path, tmp_path_factory: pytest.TempPathFacto
         overrides = ["model.engine=numpy", "training.evaluate_every=0", *settings.split()]
         job = load_job(repository / "jobs" / f"{name}.toml", overrides)
         run_dir = RunDir(tmp_path_factory.mktemp(name))
-        timer = StepTimer(world.group.traffic)
-        trainer = build_trainer(job, world, StagedCopies(), run_dir, StopRequest(), timer, pytest.fail)
-        trainer.run()
+        trainer = trainer_of(job, world, run_dir.path)
+        trainer.fit()
         return trainer.final
 
     return metrics

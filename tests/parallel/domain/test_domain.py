@@ -33,10 +33,10 @@ from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 SHAPE = 2, 37, 8

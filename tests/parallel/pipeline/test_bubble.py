@@ -9,22 +9,18 @@ from types import SimpleNamespace
 
 import pytest
 from support.several_nodes import SeveralNodes
+from support.trainers import trainer_of
 
 from hpctrain import Group
 from hpctrain.comm import clocks
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.job.load import load_job, load_parallel
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
 from hpctrain.parallel.plan import Plan, schedule_of
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run.timing.pass_log import PassLog
+from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.schedules.instructions import Forward
 from hpctrain.schedules.simulate import Simulation, Times
-from hpctrain.train.build_trainer import build_trainer
-from hpctrain.train.timing.pass_log import PassLog
-from hpctrain.train.timing.pipeline_bubble import find_bubble
-from hpctrain.train.timing.step_timer import StepTimer
 
 
 @pytest.fixture
@@ -91,12 +87,11 @@ def test_passes_of_a_job_are_timed_while_they_run(
     group, ends = world.group, []
     settings = ["model.engine=numpy", "model.kind=mlp", "model.hidden=[8,8,8]", "training.max_steps=1"]
     settings += [f"parallel.pipeline={group.size}", f"parallel.cut={[3, 6, 9][: group.size - 1]}"] * (group.size > 1)
-    run_dir, timer = RunDir(group.comm.gather_objects(tmp_path)[0]), StepTimer(group.traffic)
-    trainer = build_trainer(load_job(None, settings), world, StagedCopies(), run_dir, StopRequest(), timer, print)
+    trainer = trainer_of(load_job(None, settings), world, group.comm.gather_objects(tmp_path)[0])
     forward = trainer.engine.forward
     monkeypatch.setattr(trainer.engine, "forward", lambda *its: (forward(*its), ends.append(time.perf_counter()))[0])
-    trainer.run()
+    trainer.fit()
     trainer.plan.close()
-    timed = [(begin, end) for its, begin, end in timer.passes.newest[0] if isinstance(its, Forward)]
+    timed = [(begin, end) for its, begin, end in trainer.timer.passes.newest[0] if isinstance(its, Forward)]
     assert timed
     assert all(begin <= ended <= end for (begin, end), ended in zip(timed, ends[: len(timed)], strict=True))

@@ -24,12 +24,12 @@ from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.schedules.placement import Placement
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 STEPS, SAMPLES, LAST = 5, 26, 7

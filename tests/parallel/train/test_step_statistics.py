@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpctrain import Group
-from hpctrain.train.timing.step_statistics import StepStatistics
-from hpctrain.train.timing.step_timer import SECTIONS
+from hpctrain.run.timing.step_statistics import StepStatistics
+from hpctrain.run.timing.step_timer import SECTIONS
 
 
 def test_rank_0_gets_the_steps_of_all_ranks(group: Group) -> None:

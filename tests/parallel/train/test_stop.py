@@ -7,22 +7,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.trainers import trainer_of
 
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.job.load import load_job
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
 from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
 from hpctrain.train import votes
-from hpctrain.train.build_trainer import build_trainer
-from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
-from hpctrain.train.timing.step_timer import StepTimer
 
 
-class Watcher(Callback):
+class Watcher(Reporter):
     """Notes what it is told, and asks to stop."""
 
     def __init__(self, stop: StopRequest) -> None:
@@ -46,16 +43,14 @@ class Watcher(Callback):
 
 def test_what_a_checkpoint_has_is_kept_before_and_shown_after(world: World, repository: Path, tmp_path: Path) -> None:
     """Who goes on from it misses no step in metrics.jsonl; and nobody waits for a terminal before it is there."""
-    stop = StopRequest()
     settings = ["model.engine=numpy", "training.max_steps=9", "checkpoint.every_steps=0"]
     job = load_job(repository / "jobs" / "digits_cnn.toml", settings)
-    trainer = build_trainer(
-        job, world, StagedCopies(), RunDir(tmp_path), stop, StepTimer(world.group.traffic), pytest.fail
-    )
+    trainer = trainer_of(job, world, tmp_path)
+    stop = trainer.run.stop_request
     watcher = Watcher(stop)
     if world.group.rank == 0:
-        trainer.callbacks = [watcher]
-    assert trainer.run() == "preempted"
+        trainer.run.reporters = [watcher]
+    assert trainer.fit() == "preempted"
     last = trainer.step
     if world.group.rank == 0:
         assert last < 9
@@ -75,13 +70,11 @@ def test_an_evaluation_is_given_up_where_one_rank_is_asked_to_stop(
 ) -> None:
     """On the way as at the end. Nobody computes the rest of it, and who goes on from the checkpoint begins with it."""
     monkeypatch.setattr(votes, "_SECONDS_BETWEEN_VOTES", 0.0)
-    stop = StopRequest()
     settings = ["model.engine=numpy", "training.batch_size=100", f"training.epochs={num_epochs}"]
     settings += ["training.evaluate_every=1", f"parallel.strategy={strategy}"]
     job = load_job(repository / "jobs" / "digits_cnn.toml", settings)
-    trainer = build_trainer(
-        job, world, StagedCopies(), RunDir(tmp_path), stop, StepTimer(world.group.traffic), pytest.fail
-    )
+    trainer = trainer_of(job, world, tmp_path)
+    stop = trainer.run.stop_request
     per_epoch = trainer.train_loader.batches_per_epoch
     test_loader, seen = trainer.test_loader, []
 
@@ -103,8 +96,8 @@ def test_an_evaluation_is_given_up_where_one_rank_is_asked_to_stop(
     trainer.test_loader = stopping_loader
     watcher = Watcher(StopRequest())
     if world.group.rank == 0:
-        trainer.callbacks = [watcher]
-    assert trainer.run() == "preempted"
+        trainer.run.reporters = [watcher]
+    assert trainer.fit() == "preempted"
     assert trainer.step == per_epoch
     assert seen == [0, 1]
     if world.group.rank == 0:

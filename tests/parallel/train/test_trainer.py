@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.saved_state import SavedState
+from support.trainers import trainer_of
 
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import newest, read
@@ -19,26 +20,21 @@ from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.errors import DataError, NonFiniteLossError, SettingsError
 from hpctrain.job.load import load_job
-from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
 from hpctrain.nn.loss import LOSSES, Loss, cross_entropy
 from hpctrain.parallel.state import WholeState
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
 from hpctrain.train import balance
 from hpctrain.train.balance import RankTimes
-from hpctrain.train.build_trainer import build_trainer
-from hpctrain.train.callbacks.callback import Callback, EvaluationRecord, StepRecord
 from hpctrain.train.engines import nn_engine
 from hpctrain.train.forecast import choose_strategy
 from hpctrain.train.resume import resume
 from hpctrain.train.step import name_non_finite, train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.trainer import Trainer
 from hpctrain.train.votes import Votes
 
 
-class Records(Callback):
+class Records(Reporter):
     """Keeps what is told."""
 
     def __init__(self) -> None:
@@ -55,16 +51,15 @@ class Records(Callback):
 def make(world: World, repository: Path, run_dir: Path, *settings: str) -> tuple[Trainer, Records]:
     """The packaged job for one step."""
     job = load_job(repository / "jobs" / "digits_cnn.toml", ["model.engine=numpy", "training.max_steps=1", *settings])
-    timer = StepTimer(world.group.traffic)
-    trainer = build_trainer(job, world, StagedCopies(), RunDir(run_dir), StopRequest(), timer, pytest.fail)
-    trainer.callbacks = [records := Records()]
+    trainer = trainer_of(job, world, run_dir)
+    trainer.run.reporters = [records := Records()]
     return trainer, records
 
 
 def run(world: World, repository: Path, run_dir: Path, *settings: str) -> tuple[Trainer, Records]:
     """It is made."""
     trainer, records = make(world, repository, run_dir, *settings)
-    trainer.run()
+    trainer.fit()
     return trainer, records
 
 
@@ -143,13 +138,12 @@ def test_all_ranks_choose_the_same_strategy(
 
     def go_on(*more: str) -> Trainer:
         job = load_job(repository / "jobs" / "digits_cnn.toml", ["model.engine=numpy", *settings, *more])
-        timer = StepTimer(world.group.traffic)
-        return build_trainer(job, world, StagedCopies(), RunDir(path), StopRequest(), timer, pytest.fail, checkpoint)
+        return trainer_of(job, world, path, checkpoint)
 
     kept = go_on("parallel.strategy=auto")
     assert kept.parallel == staged.parallel
     assert any("parallel.strategy=auto keeps the earlier choice of this run" in note for note in kept.notes)
-    assert kept.saver.state["chosen"] == staged.saver.state["chosen"]
+    assert kept.state["chosen"] == staged.state["chosen"]
     assert go_on("parallel.strategy=auto", "parallel.pipeline=1").plan.axes["pipeline"].size == 1
     checkpoint.state["world_size"] += 1
     assert not any("keeps the earlier" in note for note in go_on("parallel.strategy=auto").notes)
@@ -416,7 +410,7 @@ def test_a_batch_that_is_not_a_number_leaves_no_trace(
         for name, array in after.items():
             np.testing.assert_array_equal(array, before[name], err_msg=name)
         with pytest.raises(NonFiniteLossError, match=r"the gradient of step 1 .* is not finite, although its loss is"):
-            trainer.run()
+            trainer.fit()
     assert all(np.isfinite(array).all() for array in step(batches[2]).values())
 
 
@@ -439,22 +433,22 @@ def test_ranks_that_do_not_step_together_end_together(
     folder = world.group.comm.gather_objects(tmp_path)[0]
     small = ["model.kind=mlp", "model.hidden=[4]", "training.batch_size=719", *settings]  # two batches in an epoch
     trainer, _ = make(world, repository, folder, *small, "training.max_steps=2")
-    trainer.callbacks = [records := Slower()]
-    trainer.run()
+    trainer.run.reporters = [records := Slower()]
+    trainer.fit()
     if world.group.rank == 0:
         assert sum(record.samples for record in records.steps) == 2 * 719
     trainer, records = make(world, repository, folder, *small, "run.resume=auto")
     checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
     resume(trainer, checkpoint, is_newest=True)
-    assert trainer.run() == "completed"
+    assert trainer.fit() == "completed"
     assert (trainer.step, records.steps, len(records.evaluations)) == (2, [], 1)
 
 
 def test_a_run_can_be_continued_however_soon_it_fails(world: World, repository: Path, tmp_path: Path) -> None:
     """Also one that goes on from a checkpoint of another run, or from an earlier one of its own."""
 
-    class Failing(Callback):
+    class Failing(Reporter):
         def on_step(self, record: StepRecord) -> None:
             raise ZeroDivisionError
 
@@ -464,9 +458,9 @@ def test_a_run_can_be_continued_however_soon_it_fails(world: World, repository: 
     for name in ("first", "second"):
         trainer, _ = make(world, repository, folder / name, f"run.resume={path}", "training.max_steps=4")
         resume(trainer, read(path, world.group.comm))
-        trainer.callbacks = [Failing()]
+        trainer.run.reporters = [Failing()]
         with pytest.raises(ZeroDivisionError):
-            trainer.run()
+            trainer.fit()
         checkpoint, _ = newest(Folder(folder / name / "checkpoints"), world.group.comm)
         assert checkpoint
         assert checkpoint.step == 2
@@ -482,8 +476,10 @@ def test_weights_that_are_no_numbers_take_no_checkpoint_away(world: World, repos
     checkpoint, _ = newest(Folder(folder / "checkpoints"), world.group.comm)
     assert checkpoint
     resume(trainer, checkpoint, is_newest=True)
-    with pytest.raises(NonFiniteLossError, match=r"after step 2 .* not finite, .* no checkpoint is written"):
-        trainer.run()
+    with pytest.raises(
+        NonFiniteLossError, match=r"after step 2 .* not finite, .* no checkpoint is written.*earlier checkpoint"
+    ):
+        trainer.fit()
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000001"]
 
 

@@ -21,7 +21,7 @@ from hpctrain.launch.world import join
 def main() -> None:
     world = join()
     from hpctrain.run_dir.continued_job import load_continued
-    from hpctrain.train.run import Session, run_job
+    from hpctrain.train.run import run_job, run_of
 
     rank, size = world.group.rank, world.group.size
     # all ranks begin together, also where the first run has few
@@ -44,7 +44,7 @@ def main() -> None:
                 print(" ".join(settings), file=sys.stderr, flush=True)
             loaded = load_continued(None, [*settings, "run.curves=false"], num_ranks, by_mpi=True)
             its.comm.barrier()  # all have read the record before it is written again
-            run_job(Session(loaded.job, its, record=loaded.record, notes=loaded.notes))
+            run_job(run_of(loaded.job, its), loaded)
             its.comm.barrier()  # before anybody continues it
         if rank == 0:
             (folder / f"{number}.done").touch()

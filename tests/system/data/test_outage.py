@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from support.run_files import metric_lines
 
-from hpctrain.train.outage import MOST_STARTS
+from hpctrain.run.outage import MOST_STARTS
 
 pytest.importorskip("fsspec")
 Image = pytest.importorskip("PIL.Image")

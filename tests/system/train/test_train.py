@@ -94,8 +94,8 @@ def test_torch_jobs_never_load_torchs_compiler(launch: Callable, tmp_path: Path)
     runs = [[f"run.dir={tmp_path}/{kind}", f"model.kind={kind}", *short, *more] for kind, more in kinds.items()]
     script = (
         "import sys; from hpctrain.job.load import load_job; from hpctrain.launch.world import join; "
-        f"world = join(); from hpctrain.train.run import Session, run_job; "
-        f"[run_job(Session(load_job(None, settings), world)) for settings in {runs}]; "
+        f"world = join(); from hpctrain.train.run import LoadedJob, run_job, run_of; "
+        f"[run_job(run_of(job := load_job(None, settings), world), LoadedJob(job)) for settings in {runs}]; "
         "sys.exit(not {'torch._dynamo', 'torch.fx.experimental.symbolic_shapes'}.isdisjoint(sys.modules))"
     )
     assert launch("python", "-c", script, ranks=2).returncode == 0

@@ -30,8 +30,8 @@ from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.train.checkpoint_saver import CheckpointSaver
-from hpctrain.train.resume import load
+from hpctrain.run.checkpoint_saver import CheckpointSaver
+from hpctrain.run.model_state import ModelState
 
 
 @dataclass
@@ -106,8 +106,9 @@ class Training:
         self.synchronizer = Synchronizer(
             plan, self.model, self.optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail
         )
-        self.state = {"world_size": comm.size, "strategy": strategy}
-        self.saver = CheckpointSaver(Checkpoint(keep=2), storage, self.synchronizer, self.state)
+        self.model_state = ModelState(self.synchronizer)
+        self.state = self.model_state.layout()
+        self.saver = CheckpointSaver(Checkpoint(keep=2), storage, comm)
 
     def step(self, sample: float = 1.0) -> np.ndarray:
         """Returns the weights after it."""
@@ -116,11 +117,14 @@ class Training:
         self.optimizer.step()
         return np.concatenate([parameter.value.ravel() for _, parameter in self.model.named_parameters()])
 
+    def save(self, step: int) -> object:
+        return self.saver.save(step, self.state, self.model_state.snapshots())
+
     def resume(self) -> tuple[int, list[str]]:
         """Returns the step of the checkpoint, and the messages about others."""
         checkpoint, skipped = newest(self.saver.storage, self.comm)
         assert checkpoint is not None
-        assert load(checkpoint, self.synchronizer, self.strategy) == ()
+        assert self.model_state.load(checkpoint, checkpoint.state) == ()
         return checkpoint.step, skipped
 
 
@@ -138,7 +142,7 @@ def train_and_save(comm: Communicator, storage: Memory, num_steps: int) -> np.nd
     training = Training(comm, storage)
     for step in range(1, num_steps + 1):
         training.step()
-        assert training.saver.save(step) == f"memory://step-{step:08d}"
+        assert training.save(step) == f"memory://step-{step:08d}"
     return training.step()
 
 
@@ -196,7 +200,7 @@ def test_a_failure_in_any_step_is_raised_by_all_ranks_and_loses_nothing(
         training = Training(comm, storage)
         training.step()
         with pytest.raises(CheckpointError, match=f"{failing[0]} has failed") as raised:
-            training.saver.save(3)
+            training.save(3)
         return str(raised.value)
 
     (message,) = set(run(2, fail))
@@ -210,8 +214,8 @@ def test_weights_that_are_not_finite_are_not_published(storage: Memory) -> None:
     def fail(comm: Communicator) -> None:
         training = Training(comm, storage)
         dict(training.model.named_parameters())["0.weight"].value[-1, -1] = np.nan  # in the rows of the last rank
-        with pytest.raises(NonFiniteLossError, match=r"weights 0.weight are not finite.*from an earlier checkpoint"):
-            training.saver.save(1)
+        with pytest.raises(NonFiniteLossError, match=r"weights 0.weight are not finite"):
+            training.save(1)
 
     run(2, fail)
     assert storage.files == {}
@@ -225,9 +229,9 @@ def test_training_goes_on_between_snapshot_and_write(storage: Memory, strategy: 
     def save_later(comm: Communicator) -> None:
         training = Training(comm, at_once, strategy)
         before = training.step(comm.rank + 1.0)
-        training.saver.save(1)
-        draft = begin(comm, storage, 1, {"step": 1, "epoch": {}, **training.state})
-        snapshots = [taken.detached() for taken in training.saver.snapshots()]
+        training.save(1)
+        draft = begin(comm, storage, 1, {"step": 1, **training.state})
+        snapshots = [taken.detached() for taken in training.model_state.snapshots()]
         assert (training.step(comm.rank + 1.0) != before).all()
         written = []
         for rank in range(comm.size):  # in turns: a collective would wait for ever
@@ -249,7 +253,7 @@ def test_a_snapshot_copies_nothing_until_it_is_detached(storage: Memory) -> None
     training.step()
     tracemalloc.start()
     try:
-        _, common = training.saver.snapshots()
+        _, common = training.model_state.snapshots()
         as_views = tracemalloc.get_traced_memory()[1]
         common.detached()
         as_copies = tracemalloc.get_traced_memory()[1]

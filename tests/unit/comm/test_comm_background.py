@@ -18,7 +18,7 @@ import pytest
 
 from hpctrain.collectives.messages import receive_labelled
 from hpctrain.comm import background
-from hpctrain.comm.background import BackgroundWorker, Channel, Condition, Expected, Task
+from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Channel, Condition, Expected
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CommunicationError
@@ -63,7 +63,7 @@ def test_who_waits_takes_the_steps_itself() -> None:
     """No worker knows of this task."""
     done = threading.Event()
     threading.Timer(0.05, done.set).start()
-    assert Task(until(done, value=7)).wait() == 7
+    assert BackgroundTask(until(done, value=7)).wait() == 7
 
 
 def test_a_message_that_may_come_much_later_is_polled_rarely(worker: BackgroundWorker) -> None:
@@ -193,7 +193,7 @@ def test_steps_get_what_their_transfer_raises() -> None:
             return f"seen: {failure}"
         return ""
 
-    assert Task(steps()).wait() == "seen: rank 1 has ended"
+    assert BackgroundTask(steps()).wait() == "seen: rank 1 has ended"
 
 
 @pytest.mark.parametrize("level", ["serialized", "funneled"])

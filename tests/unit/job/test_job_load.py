@@ -156,7 +156,7 @@ def test_a_byte_order_mark_is_no_error(write: Write) -> None:
             "unknown setting training.epoch (did you mean training.epochs?); settings of [training]",
         ),
         ("training.lr=3", "(did you mean optimizer.lr?)"),
-        ("trainin.epochs=3", "unknown section [trainin] (did you mean [training]?); sections: [run], [data]"),
+        ("trainin.epochs=3", "unknown section [trainin] (did you mean [training]?); sections: [run], [task], [data]"),
         ("epochs=3", "write section.key=value; did you mean training.epochs=3?"),
         ("training=3", "write section.key=value"),
         ("training.epochs", "write section.key=value, e.g. training.epochs=3"),

@@ -35,12 +35,12 @@ from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import shards
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.checkpoint_saver import CheckpointSaver
+from hpctrain.run.model_state import ModelState
+from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.schedules.cut import chunk_ranges
-from hpctrain.train.checkpoint_saver import CheckpointSaver
 from hpctrain.train.engines.nn_engine import NnEngine
-from hpctrain.train.resume import load
 from hpctrain.train.step import train_step
-from hpctrain.train.timing.step_timer import StepTimer
 from hpctrain.train.votes import Votes
 
 MODELS = {  # of 14 blocks and more
@@ -208,12 +208,8 @@ def test_what_each_rank_alone_keeps_comes_back_where_the_cut_is_the_same(tmp_pat
     def save(comm: Communicator) -> None:
         engine, synchronizer = make(first, Group(comm), 0, "float64")
         train(engine, synchronizer, [20], 0, 0)
-        state = {
-            "world_size": comm.size,
-            "strategy": "all_reduce",
-            "cut": synchronizer.plan.parts_checksum(synchronizer.trained),
-        }
-        CheckpointSaver(Checkpoint(), Folder(tmp_path), synchronizer, state).save(1)
+        state = ModelState(synchronizer).layout()
+        CheckpointSaver(Checkpoint(), Folder(tmp_path), comm).save(1, state, ModelState(synchronizer).snapshots())
 
     run(first.size, save)
     elsewhere = Mesh(2, first.settings, [4])
@@ -221,7 +217,8 @@ def test_what_each_rank_alone_keeps_comes_back_where_the_cut_is_the_same(tmp_pat
 
     def notes_of(comm: Communicator, mesh: Mesh) -> tuple[str, ...]:
         _, synchronizer = make(mesh, Group(comm), 0, "float64")
-        return load(read(tmp_path / "step-00000001", comm), synchronizer, "all_reduce")
+        checkpoint = read(tmp_path / "step-00000001", comm)
+        return ModelState(synchronizer).load(checkpoint, checkpoint.state)
 
     for mesh, num_notes in ((first, 0), (elsewhere, 1), (turned, 1)):
         for notes in run(mesh.size, lambda comm, mesh=mesh: notes_of(comm, mesh)):

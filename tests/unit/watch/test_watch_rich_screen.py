@@ -12,8 +12,8 @@ from rich.cells import cell_len
 
 from hpctrain.comm.flight_log import NOBODY, OPEN, Record
 from hpctrain.printable import printable
+from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.watch.rank_states import RankState
 from hpctrain.watch.rich_screen import headline, lines
 from hpctrain.watch.snapshot import RunSnapshot

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.train.callbacks.callback import RunInfo
 from hpctrain.watch.rank_states import RankState
 from hpctrain.watch.snapshot import RunSnapshot, Watcher
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import BackgroundWorker, Condition, Task
+from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
@@ -230,14 +230,14 @@ class BucketQueue:
     ) -> None:
         """`exchange(bucket, channel)` are the steps of a bucket, with a communicator that belongs to the channel.
 
-        `poll_seconds`: see `Task`; only if backward never waits for a bucket.
+        `poll_seconds`: see `BackgroundTask`; only if backward never waits for a bucket.
         """
         self._poll_seconds = poll_seconds
         self._worker = worker
         self._exchange = exchange
         self._num_channels = num_channels
         self._full: set[int] = set()
-        self._tasks: list[Task[None]] = []
+        self._tasks: list[BackgroundTask[None]] = []
 
     def fill(self, bucket: int, num_buckets: int) -> None:
         """A bucket is full: it is sent after the earlier ones in its channel."""
@@ -245,7 +245,7 @@ class BucketQueue:
         if not self._tasks:
             for channel in range(self._num_channels):
                 steps = self._in_order(range(channel, num_buckets, self._num_channels), channel, self._full)
-                self._tasks.append(Task(steps, poll_seconds=self._poll_seconds))
+                self._tasks.append(BackgroundTask(steps, poll_seconds=self._poll_seconds))
                 self._worker.add(self._tasks[-1])
 
     def finish(self, num_buckets: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import Condition, Task
+from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.communicator import Communicator, Request, Steps, wait_for
 from hpctrain.compress.compressor import Compressor
 from hpctrain.parallel.data.parameter_server.shard_optimizer import ShardOptimizer
@@ -60,7 +60,7 @@ class Server:
         self.clocks_missed = Staleness()
         self._version = 0
         self._connections: list[WorkerConnection] = []
-        self._round: Task[None] | None = None
+        self._round: BackgroundTask[None] | None = None
 
     def open(self) -> None:
         """Start a round; all workers have the weights of the shard."""

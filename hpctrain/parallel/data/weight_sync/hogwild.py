@@ -20,7 +20,7 @@ import numpy as np
 
 from hpctrain.arrays.library import host_buffer, on_host
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import Condition, Task
+from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.window import SharedWindow, Window
 from hpctrain.layout.blocks import blocks
@@ -90,7 +90,7 @@ class HogwildWeights(StaleWeights):
         self._staleness = Staleness()
         self._has_begun = False
         self._must_answer = False  # whether one-sided operations of other nodes may wait for this rank
-        self._answering: Task[None] | None = None
+        self._answering: BackgroundTask[None] | None = None
         self._is_settled = False
         self._version = 0  # number of updates at the last copy of the shared weights
 

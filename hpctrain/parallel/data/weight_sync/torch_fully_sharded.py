@@ -31,7 +31,7 @@ from hpctrain.arrays.library import bits_of, library_of, stream_of
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import Task
+from hpctrain.comm.background import BackgroundTask
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
@@ -65,7 +65,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
         self._last = _START  # the last two buckets that were gathered
         self._next: dict[tuple[int, int], int] = {}  # which one has followed them
-        self._coming: tuple[int, Task[torch.Tensor]] | None = None
+        self._coming: tuple[int, BackgroundTask[torch.Tensor]] | None = None
         self._is_ordinary = False  # whether parameters are ordinary tensors with all their values
 
     @property
@@ -200,7 +200,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
             with self._group.calls.piece("gather of weights"):
                 gathering.wait()
 
-    def _gather(self, number: int) -> Task[torch.Tensor]:
+    def _gather(self, number: int) -> BackgroundTask[torch.Tensor]:
         """Start to gather a bucket into host memory. Only one at a time, because all use one channel."""
         like = self._weights[number]
         with torch.inference_mode(False):  # it may be used and changed outside of this mode

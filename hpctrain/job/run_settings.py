@@ -1,0 +1,50 @@
+"""The settings of a `Run`: the part of a job's that does not depend on what is trained."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from hpctrain.errors import SettingsError
+from hpctrain.job.load import job_of
+from hpctrain.job.settings import Checkpoint, Comm, Job, Run
+from hpctrain.job.source import JobSource
+
+_OF_SCRIPTS = ("run.", "checkpoint.", "comm.stall_", "comm.check", "training.max_steps")
+_OF_LAUNCH = ("run.local_ranks", "run.stage", "run.forecast")
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """The sections of the settings; `max_steps` is that of `training`."""
+
+    run: Run
+    checkpoint: Checkpoint
+    comm: Comm
+    max_steps: int = 0
+
+    @classmethod
+    def of_job(cls, job: Job) -> RunSettings:
+        """Those of a job."""
+        return cls(job.run, job.checkpoint, job.comm, job.training.max_steps)
+
+    def tables(self) -> dict[str, Any]:
+        """By section, as in job.json."""
+        tables = {name: getattr(self, name).model_dump() for name in ("run", "checkpoint", "comm")}
+        return {**tables, "training": {"max_steps": self.max_steps}}
+
+
+def script_settings(overrides: Sequence[str]) -> RunSettings:
+    """The settings of a script, from `section.key=value`. Raises SettingsError, also for those of jobs alone."""
+    if others := [override for override in overrides if not isinstance(override, str)]:
+        raise SettingsError(f'a setting is a text such as "checkpoint.every_steps=100", not {others[0]!r}')
+    source = JobSource(None, overrides, is_empty=True)
+    for name in sorted(source.given):
+        if source.value(name) is not None and (not name.startswith(_OF_SCRIPTS) or name.startswith(_OF_LAUNCH)):
+            raise SettingsError(
+                f"{name} only works in jobs. A script with hpctrain.Run takes training.max_steps, comm.check, "
+                "comm.stall_seconds, comm.stall_action, and the settings of [checkpoint] and of [run], except "
+                "local_ranks, stage and forecast: pass others to distribute() or to your own code"
+            )
+    return RunSettings.of_job(job_of(source))

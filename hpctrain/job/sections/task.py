@@ -1,0 +1,17 @@
+"""Section [task]: what is learned, if not a built-in loss on built-in data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import Field
+
+from hpctrain.job.sections.model import FactoryPath
+from hpctrain.job.sections.section import Section
+
+
+class Task(Section):
+    """Your own model, data and loss, in place of the sections model and data."""
+
+    factory: FactoryPath = Field("", description="your subclass of hpctrain.Task, or a function that returns a task")
+    options: dict[str, Any] = Field({}, description="keyword arguments for task.factory")

@@ -1,0 +1,98 @@
+"""Where the batches of a script's loader come from: each replica gets its part of every global batch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from hpctrain.data.order import Indices, batch_of, epoch_order, num_batches
+
+if TYPE_CHECKING:
+    from hpctrain.run.torch_reader import SampleReader
+
+
+@dataclass(frozen=True)
+class Replica:
+    """Which part of each global batch this rank gets: the samples `number::count`; none if `number >= count`."""
+
+    number: int
+    count: int
+
+    def part(self, samples: Any) -> Any:
+        """Of a sequence."""
+        return samples[self.number :: self.count] if self.number < self.count else samples[:0]
+
+
+@dataclass(frozen=True)
+class LoadedBatch:
+    """This rank's part of a global batch.
+
+    Attributes:
+        data: the result of the collate function. Without samples of its own, it has one of another rank: a filler.
+        num_samples: without the filler.
+        global_size: of the global batch.
+        is_last: whether it is known to be the last one of the pass.
+        state: what `BatchSource.batches` needs to continue after it, besides the position; see `state_tree`.
+    """
+
+    data: Any
+    num_samples: int
+    global_size: int
+    is_last: bool
+    state: Any = None
+
+
+class BatchSource(Protocol):
+    """A data set that is cut into global batches."""
+
+    @property
+    def description(self) -> str:
+        """All that positions in it depend on, e.g. "1,000 samples in shuffled batches of 64"."""
+
+    @property
+    def length(self) -> int | None:
+        """The number of global batches in a pass, if it is known."""
+
+    def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
+        """Those of a pass from number `start` on, equally many on all ranks; `state` is that of the one before."""
+
+
+@dataclass(frozen=True)
+class IndexedSource:
+    """Implements `BatchSource` for a map-style data set."""
+
+    reader: SampleReader
+    num_samples: int
+    batch_size: int
+    seed: int
+    shuffle: bool
+    drop_last: bool
+
+    @property
+    def description(self) -> str:
+        """See `BatchSource`."""
+        batches = f"{'shuffled ' * self.shuffle}{'full ' * self.drop_last}batches"
+        return f"{self.num_samples:,} samples in {batches} of {self.batch_size:,}"
+
+    @property
+    def length(self) -> int:
+        """See `BatchSource`."""
+        return self.num_samples // self.batch_size if self.drop_last else num_batches(self.num_samples, self.batch_size)
+
+    def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
+        """They need no state."""
+        from hpctrain.run.torch_reader import SampleRequest
+
+        order = epoch_order(self.num_samples, self.seed, epoch) if self.shuffle else np.arange(self.num_samples)
+        numbers = range(start, self.length)
+
+        def request(number: int) -> SampleRequest:
+            ids: Indices = batch_of(order, self.batch_size, number)
+            return SampleRequest([own if len(own := replica.part(ids)) else ids[:1]], epoch)
+
+        for number, (data,) in zip(numbers, self.reader.read(map(request, numbers)), strict=True):
+            ids = batch_of(order, self.batch_size, number)
+            yield LoadedBatch(data, len(replica.part(ids)), len(ids), number == numbers[-1])

@@ -1,0 +1,42 @@
+"""The device of a rank: the CPU, or one of the GPUs of its node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hpctrain.collectives.group import Group
+from hpctrain.errors import EnvironmentProblem
+
+
+def use_torch_device(asked: str, group: Group) -> str:
+    """The device of this rank for torch, e.g. "cuda:1", by `run.device`; "cuda" then also means this GPU."""
+    import torch
+
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if asked == "cuda" and not num_gpus:
+        raise EnvironmentProblem('run.device is "cuda", but torch does not find a GPU: use run.device=auto or cpu')
+    if asked == "cpu" or not num_gpus:
+        return "cpu"
+    device = f"cuda:{group.local_rank % num_gpus}"
+    torch.cuda.set_device(device)
+    return device
+
+
+def describe_device(device: Any) -> str:
+    """E.g. "cpu" or "cuda:0 (NVIDIA H100)", for a device of torch."""
+    if not str(device).startswith("cuda"):
+        return str(device)
+    import torch
+
+    return f"{device} ({torch.cuda.get_device_name(device)})"
+
+
+def use_cupy_gpu(group: Group) -> None:
+    """Let CuPy use the GPU of this rank. Raises EnvironmentProblem if there is none."""
+    import cupy
+
+    try:
+        num_gpus = cupy.cuda.runtime.getDeviceCount()
+    except cupy.cuda.runtime.CUDARuntimeError as error:
+        raise EnvironmentProblem(f'model.engine is "cupy", but CuPy does not find a GPU ({error})') from error
+    cupy.cuda.Device(group.local_rank % num_gpus).use()

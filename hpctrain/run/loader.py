@@ -1,0 +1,99 @@
+"""`RunLoader`: the batches of a script, which continue where the checkpoint was written."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from numbers import Integral
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.errors import DataError, SettingsError
+from hpctrain.run.batch_source import BatchSource, IndexedSource
+
+if TYPE_CHECKING:
+    from hpctrain.run.script_loop import ScriptLoop
+
+
+class RunLoader:
+    """Yields this rank's part of each global batch; see `Run.loader`.
+
+    Attributes:
+        dataset, batch_size: as they were given.
+        index: the number of the current batch in its pass, from 0. Unlike `enumerate` it is right in a continued run.
+        global_size: the number of samples of all ranks in the current batch.
+        is_filler: whether the current batch has only a sample of another rank, because none is left for this one.
+    """
+
+    def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int) -> None:
+        self._loop, self.source = loop, source
+        self.dataset, self.batch_size = dataset, batch_size
+        self.index, self.global_size, self._is_filler = -1, 0, False
+
+    @property
+    def is_filler(self) -> bool:
+        """See the class."""
+        self._loop.is_filler_handled = True
+        return self._is_filler
+
+    def __len__(self) -> int:
+        if self.source.length is None:
+            raise TypeError(f"the number of batches of a {type(self.dataset).__name__} is not known")
+        return self.source.length
+
+    def __iter__(self) -> Iterator[Any]:
+        loop = self._loop
+        traffic = loop.run.world.traffic
+        current = loop.begin_pass(self.source)
+        if not current.is_open:
+            return
+        is_alone = None  # whether the loop has done without other ranks for all batches so far
+        try:
+            with closing(
+                self.source.batches(current.key, loop.replica(), current.num_batches, current.state)
+            ) as batches:
+                while not (loop.is_over and current.has_steps):
+                    with loop.run.timer.section("data"):
+                        batch = next(batches, None)
+                    if batch is None:
+                        break
+                    current.advance(batch)
+                    if is_alone and not batch.num_samples:
+                        continue  # such a loop adds up its own sums, in which a filler would count
+                    self.index, self.global_size = current.num_batches - 1, batch.global_size
+                    self._is_filler, before = not batch.num_samples, traffic.seconds
+                    with loop.serving(current):
+                        yield batch.data
+                    is_alone = is_alone is not False and traffic.seconds == before
+        finally:
+            current.is_open, current.batch = False, None
+
+
+def batch_source(
+    dataset: Any,
+    batch_size: int,
+    *,
+    seed: int,
+    rank: int,
+    shuffle: bool,
+    drop_last: bool,
+    collate: Callable[[list[Any]], Any] | None,
+    **options: Any,
+) -> BatchSource:
+    """See `Run.loader`. Raises SettingsError and DataError."""
+    from hpctrain.run.torch_reader import SampleReader
+
+    if isinstance(batch_size, bool) or not isinstance(batch_size, Integral) or batch_size < 1:
+        raise SettingsError(f"batch_size is {batch_size!r}, but must be the number of samples of all ranks in a step")
+    reader = SampleReader(dataset, collate, seed=seed, rank=rank, **options)
+    source = IndexedSource(reader, num_samples_of(dataset), int(batch_size), seed, shuffle, drop_last)
+    if not source.length:
+        raise DataError(f"the {type(dataset).__name__} gives no batch: it has {source.description}")
+    return source
+
+
+def num_samples_of(dataset: Any) -> int:
+    """Raises DataError unless it is a map-style data set."""
+    if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
+        advice = "pass its dataset" if hasattr(dataset, "dataset") else "it needs __len__ and __getitem__"
+        raise DataError(f"a {type(dataset).__name__} is no Dataset of torch: {advice}")
+    return len(dataset)

@@ -1,0 +1,183 @@
+"""The console output of every run: a header, the evaluations, notes during the run, and a closing table."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any, TextIO
+
+from hpctrain import formatting
+from hpctrain.checkpoint.storage import Location
+from hpctrain.printable import heading_and_rows, one_line, say, shell_line
+from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.version import __version__
+
+Rows = Iterable[tuple[str, str]]
+
+
+class Console(Reporter):
+    """Header, evaluations, checkpoints, notes and closing table as plain lines. Subclasses show the steps."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self._info: RunInfo | None = None
+        self._began = 0.0
+        self._steps = 0
+        self._evaluation_seconds = 0.0
+
+    def say(self, text: str, style: str = "") -> None:
+        """Write one line now, if the output is still open. `style` is for terminals: "bold"; plain text has none."""
+        with contextlib.suppress(OSError):  # its reader has ended, or the disk of the log is full: training continues
+            say(one_line(text), file=self._stream)
+
+    def on_start(self, info: RunInfo) -> None:
+        """Show the header."""
+        self._info, self._began = info, time.perf_counter()
+        self.say(f"hpctrain {__version__}  {info.name}", "bold")
+        self._table(header(info))
+        for note in info.notes:
+            self.on_note(note)
+        self.say("")
+
+    def on_step(self, record: StepRecord) -> None:
+        """Count the step."""
+        self._steps += 1
+
+    def on_evaluate(self, record: EvaluationRecord) -> None:
+        """Show the evaluation, with all metrics that the loss has."""
+        self._evaluation_seconds += record.seconds
+        is_logged = not record.samples  # else the numbers of a strategy are among them
+        rows = metric_rows({name: x for name, x in record.metrics.items() if is_logged or name.startswith("test_")}, 1)
+        self.say("  ".join([self.position(record), *map(" ".join, rows)]), "bold")
+
+    def on_checkpoint(self, step: int, path: Location) -> None:
+        """Show where the checkpoint is."""
+        self.say(f"step {step}: checkpoint {path}", "dim")
+
+    def on_note(self, message: str) -> None:
+        """Show the message."""
+        for line in heading_and_rows(f"note: {message}"):
+            self.say(line, "yellow")
+
+    def on_end(self, summary: Mapping[str, Any]) -> None:
+        """Show the result of the run and how its time was spent."""
+        if self._info is None:
+            return
+        status = summary.get("status", "ended")
+        wall = self._info.startup_seconds + time.perf_counter() - self._began
+        self.say("")
+        steps, total = summary.get("steps", self._info.first_step + self._steps), self._info.total_steps
+        self.say(
+            f"{status}: {steps:,}{f' of {total:,}' * bool(total)} steps, {formatting.duration(wall)}",
+            "bold green" if status == "completed" else "bold red",
+        )
+        self._table(results(summary))
+        here = {**summary, "startup_seconds": self._info.startup_seconds}  # the summary may be that of an earlier start
+        seconds = division(here, self._steps, self._evaluation_seconds, wall)
+        if seconds:
+            self.say("where the time went", "bold")
+            self._table(shares(seconds))
+        self._table([("run directory", str(self._info.run_dir))])
+        if status != "completed" and RunDir(self._info.run_dir).has_checkpoint:
+            settings = shell_line([f"run.dir={self._info.run_dir}", "run.resume=auto"])
+            self._table([("continue with", self._info.how_to_continue or f"the same command and {settings}")])
+
+    def position(self, record: StepRecord | EvaluationRecord) -> str:
+        """Step and epoch, aligned from line to line."""
+        assert self._info is not None, "on_start comes first"
+        total, epochs = str(self._info.total_steps), str(self._info.epochs)
+        step = f"step {record.step:>{len(total)}}{f'/{total}' * (total != '0')}"
+        epoch = min(record.epoch + 1, self._info.epochs)  # a script may log after its last one
+        return f"{step}  epoch {epoch:>{len(epochs)}}/{epochs}" if epoch else step
+
+    def _table(self, rows: Rows) -> None:
+        for label, text in rows:
+            if text:
+                self.say(f"  {label:<14} {text}")
+
+
+def header(info: RunInfo) -> Rows:
+    """The rows of the header: the job, its ranks and hardware, and its directory."""
+    nodes, threads = formatting.count(info.num_nodes, "node"), formatting.count(info.threads, "thread")
+    yield "ranks", f"{info.world_size:,} on {nodes}, {threads} each"
+    yield "launcher", info.launcher
+    yield "MPI", info.library
+    yield "device", info.device
+    if info.mesh:
+        yield "mesh", info.mesh
+    if info.schedule:
+        yield "schedule", info.schedule
+    yield "strategy", info.strategy
+    yield "model", info.model
+    yield "data", info.data
+    batch = f"{formatting.count(info.batch_size, 'sample')} over all ranks" * bool(info.batch_size)
+    counts = {"step": info.total_steps, "epoch": info.epochs}
+    length = ", ".join(formatting.count(number, noun) for noun, number in counts.items() if number)
+    yield "batch" if batch else "length", "; ".join(filter(None, (batch, length)))
+    if info.first_step:
+        yield "continues", f"after step {info.first_step:,}"
+    yield "writes to", f"{info.run_dir}  (metrics, logs, checkpoints, summary)"
+    yield "start-up", formatting.duration(info.startup_seconds) + _largest(info.startup_breakdown_seconds)
+
+
+def _largest(seconds: Mapping[str, float]) -> str:
+    """The parts with at least a tenth, the largest first."""
+    parts = sorted(seconds.items(), key=lambda part: -part[1])
+    named = [f"{name} {formatting.duration(value)}" for name, value in parts if 10 * value >= sum(seconds.values()) > 0]
+    return f"  ({', '.join(named)})" if named else ""
+
+
+def results(summary: Mapping[str, Any]) -> Rows:
+    """The rows of the closing table with the results; keys that the summary lacks are omitted."""
+    yield from metric_rows(summary.get("final", {}), 2)
+    if summary.get("samples_per_second"):
+        yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s"
+    step = summary.get("step_seconds", {})
+    if "median" in step and "p90" in step:
+        median, p90 = formatting.duration(step["median"]), formatting.duration(step["p90"])
+        yield "step", f"{median} (median), nine in ten within {p90}"
+    if summary.get("peak_rss_bytes"):
+        peaks = summary["peak_rss_bytes"]
+        peaks = peaks if isinstance(peaks, list) else [peaks]
+        together = f", {formatting.size(sum(peaks))} together" if len(peaks) > 1 else ""
+        yield "peak memory", f"{formatting.size(max(peaks))} in a rank{together}"
+
+
+def metric_rows(metrics: Mapping[str, float | None], decimals: int) -> Rows:
+    """Names and values as text, without missing ones; an accuracy in percent with `decimals` decimals."""
+    for name, value in metrics.items():
+        if value is not None:
+            text = formatting.percent(value, decimals) if name.endswith("accuracy") else formatting.loss(value)
+            yield name.replace("_", " "), text
+
+
+def division(summary: Mapping[str, Any], steps: int, evaluation: float, wall: float) -> dict[str, float]:
+    """Seconds of `wall` by activity; empty if the summary has no breakdown of a step.
+
+    `steps` are those of this run, `evaluation` is the seconds of the evaluations; the rest of the wall time is
+    checkpoints, loading them, and the like. The time in which stages of a pipeline wait for each other is listed
+    separately from communication.
+    """
+    per_step = summary.get("breakdown_seconds")
+    if not per_step or wall <= 0:
+        return {}
+    seconds = {"start-up": float(summary.get("startup_seconds", 0.0))}
+    if bubble := summary.get("bubble"):
+        waited = min(bubble["seconds"], per_step["communication"])
+        per_step = {"bubble": waited, **per_step, "communication": per_step["communication"] - waited}
+    seconds |= {name: value * steps for name, value in per_step.items()}
+    seconds["evaluation"] = evaluation
+    return {**seconds, "between steps": max(wall - sum(seconds.values()), 0.0)}
+
+
+def shares(seconds: Mapping[str, float]) -> Rows:
+    """A row for each part of the time: seconds, share and a bar for the share."""
+    total = sum(seconds.values())
+    for name, value in seconds.items():
+        share = value / total
+        yield (
+            name,
+            f"{formatting.duration(value):>11}  {formatting.percent(share, 0):>4}  {'#' * round(40 * share)}".rstrip(),
+        )

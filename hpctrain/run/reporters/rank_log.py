@@ -1,0 +1,67 @@
+"""The log of a rank: its format, and the notes, checkpoints and signs of life in that of rank 0."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from datetime import datetime
+from pathlib import Path
+
+from hpctrain.checkpoint.storage import Location
+from hpctrain.errors import HpctrainError
+from hpctrain.printable import heading_and_rows, one_line
+from hpctrain.run.reporters.reporter import Reporter, StepRecord
+from hpctrain.run_dir.run_log import NOTE
+from hpctrain.whole_file import why_not_written
+
+_ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
+
+
+class _LogLine(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        """One line, with the time zone: `run_dir/run_log.py` reads it on any machine."""
+        moment = datetime.fromtimestamp(record.created).astimezone().isoformat(" ", "milliseconds")
+        return f"{moment} {record.levelname} {one_line(record.getMessage())}"
+
+
+class _LogFile(logging.FileHandler):
+    def handleError(self, record: logging.LogRecord) -> None:
+        """Drop a line that the disk does not take: the next file of the run reports why, without a traceback."""
+        if not isinstance(sys.exception(), OSError):
+            super().handleError(record)
+
+
+def log_file(path: Path) -> logging.Handler:
+    """A handler that appends to the log of a rank. Raises HpctrainError if that cannot be opened."""
+    try:
+        handler = _LogFile(path, encoding="utf-8")
+    except OSError as error:
+        raise HpctrainError(f"cannot write {path}: {why_not_written(error, path)}") from error
+    handler.setFormatter(_LogLine())
+    return handler
+
+
+class RankLog(Reporter):
+    """Writes notes and checkpoints to `log`, because the standard output may not be kept."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._alive = time.monotonic()
+
+    def on_step(self, record: StepRecord) -> None:
+        """Write the step now and then: on other nodes this may be the only sign of life with a time in it."""
+        if time.monotonic() - self._alive >= _ALIVE_SECONDS:
+            self._alive = time.monotonic()
+            self._log.info("step %d", record.step)
+
+    def on_checkpoint(self, step: int, path: Location) -> None:
+        """Write the path."""
+        self._log.info("step %d: checkpoint %s", step, path)
+
+    def on_note(self, message: str) -> None:
+        """Write the message."""
+        heading, *rows = heading_and_rows(message)
+        self._log.warning("%s%s", NOTE, heading)
+        for row in rows:
+            self._log.info("%s", row)

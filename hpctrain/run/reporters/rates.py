@@ -1,0 +1,95 @@
+"""Means and rates of the newest steps, over a sliding window."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+
+from hpctrain import formatting
+from hpctrain.run.reporters.reporter import StepRecord
+
+
+class Totals:
+    """Sums over steps, updated with each step, because a window may have thousands of steps."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.samples = 0
+        self._seconds: dict[str, float] = {}
+
+    def add(self, record: StepRecord, times: int = 1) -> None:
+        """Add a step; with `times` of -1 subtract it."""
+        self.steps += times
+        self.samples += times * record.samples
+        for name, seconds in record.seconds.items():
+            self._seconds[name] = self._seconds.get(name, 0.0) + times * seconds
+
+    @property
+    def seconds(self) -> float:
+        """Total duration of the steps."""
+        return max(math.fsum(self._seconds.values()), 0.0)
+
+    def mean_seconds(self) -> dict[str, float]:
+        """Mean seconds of a step by activity."""
+        return {name: max(seconds, 0.0) / self.steps for name, seconds in self._seconds.items()}
+
+    def samples_per_second(self) -> float:
+        """Samples of all ranks divided by the seconds of the steps; 0 if no time has passed."""
+        return self.samples / self.seconds if self.seconds > 0 else 0.0
+
+    def share(self, name: str) -> float:
+        """Fraction of the time spent on `name`; 0 if no time has passed."""
+        return max(self._seconds.get(name, 0.0), 0.0) / self.seconds if self.seconds > 0 else 0.0
+
+
+class RecentSteps:
+    """The steps of the last `seconds` of training, but at least the last `steps` steps.
+
+    `totals` are the sums over all of them, for rates; `newest` are the last `steps`, for loss and accuracy, which
+    change faster.
+    """
+
+    def __init__(self, steps: int = 10, seconds: float = 5.0) -> None:
+        self.totals = Totals()
+        self._steps, self._seconds = steps, seconds
+        self._records: deque[StepRecord] = deque()
+
+    def add(self, record: StepRecord) -> None:
+        """Add a step, and remove the oldest ones that are outside the window."""
+        self._records.append(record)
+        self.totals.add(record)
+        while self.totals.steps > self._steps and self.totals.seconds - self._oldest_seconds() >= self._seconds:
+            self.totals.add(self._records.popleft(), times=-1)
+
+    @property
+    def newest(self) -> list[StepRecord]:
+        """The last steps, the newest at the end."""
+        return [self._records[place] for place in range(-min(self._steps, len(self._records)), 0)]
+
+    def summary(self) -> str:
+        """Loss and accuracy of the newest steps, speed and share of communication over the window, in one line."""
+        accuracy = mean_accuracy(self.newest)
+        parts = [f"loss {formatting.loss(mean_loss(self.newest))}"]
+        if accuracy is not None:
+            parts.append(f"accuracy {formatting.percent(accuracy, 1):>5}")
+        parts.append(f"{formatting.rate(self.totals.samples_per_second())} samples/s")
+        parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
+        return "  ".join(parts)
+
+    def _oldest_seconds(self) -> float:
+        return math.fsum(self._records[0].seconds.values())
+
+
+def mean_loss(records: Sequence[StepRecord]) -> float:
+    """Mean loss per sample over the steps with a finite loss (the others were skipped); NaN if there are none."""
+    finite = [record for record in records if math.isfinite(record.loss)]
+    samples = sum(record.samples for record in finite)
+    return math.fsum(record.loss * record.samples for record in finite) / samples if samples else math.nan
+
+
+def mean_accuracy(records: Sequence[StepRecord]) -> float | None:
+    """Share of samples that were right; None for a regression."""
+    counted = [(record.accuracy, record.samples) for record in records if record.accuracy is not None]
+    samples = sum(samples for _, samples in counted)
+    return math.fsum(accuracy * samples for accuracy, samples in counted) / samples if samples else None

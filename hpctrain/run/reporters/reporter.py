@@ -1,0 +1,108 @@
+"""The interface of reporters: which records of a run they receive, and when."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from hpctrain.checkpoint.storage import Location
+
+
+@dataclass(frozen=True)
+class RunInfo:
+    """The facts that are known when training begins."""
+
+    name: str
+    run_dir: Path
+    world_size: int
+    num_nodes: int
+    threads: int  # per rank
+    launcher: str  # e.g. "mpirun (Open MPI)", "srun, Slurm job 9", "none"
+    library: str  # the communication library, e.g. "Open MPI 5.0.11", or "none (one process)"
+    device: str  # e.g. "cpu", "cuda:0 (NVIDIA H100)"
+    strategy: str  # e.g. "all_reduce (native)"
+    model: str  # e.g. "cnn, 38,282 weights, float32, torch"
+    num_weights: int
+    data: str  # e.g. "digits: 1,438 training and 359 test samples"
+    batch_size: int  # of the global batch
+    epochs: int  # 0 if a script does not say
+    total_steps: int  # the same
+    first_step: int  # 0, or the number of steps of the resumed run
+    startup_seconds: float
+    notes: tuple[str, ...]  # for example capped threads, more ranks than cores, imputed values, a damaged checkpoint
+    startup_breakdown_seconds: Mapping[str, float] = field(default_factory=dict)  # add up to startup_seconds
+    startup_slowest_seconds: Mapping[str, float] = field(default_factory=dict)  # time of each part on the slowest rank
+    mesh: str = ""  # e.g. "data(2) x pipeline(2): stage 0 on node 0, stage 1 on node 1"; "" for one axis
+    schedule: str = ""  # e.g. "1f1b, 8 micro-batches"; "" without a pipeline
+    how_to_continue: str = ""  # of a script
+
+
+@dataclass(frozen=True)
+class StepRecord:
+    """One training step, as agreed by all ranks. Seconds are those of the rank whose reporters are called."""
+
+    step: int  # number of the step, from 1
+    epoch: int  # from 0
+    loss: float  # exact mean over the global batch
+    accuracy: float | None  # over the global batch; None for a regression
+    learning_rate: float
+    samples: int  # in the global batch
+    seconds: Mapping[str, float]  # compute, communication, optimizer, data, other; together the whole step
+    bytes_sent: int = 0  # by the same rank, since the start of the run
+    more: Mapping[str, float] = field(default_factory=dict)  # means of other metrics over the global batch, by name
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """All of them, by their names in metrics.jsonl."""
+        accuracy = {} if self.accuracy is None else {"accuracy": self.accuracy}
+        return {"loss": self.loss, **accuracy, **self.more, "learning_rate": self.learning_rate}
+
+
+@dataclass(frozen=True)
+class EvaluationRecord:
+    """One exact evaluation on the test data, or the results of a call of `run.log`."""
+
+    step: int
+    epoch: int
+    loss: float | None  # None if a script has logged only other metrics
+    accuracy: float | None
+    samples: int
+    seconds: float
+    more: Mapping[str, float] = field(default_factory=dict)  # other metrics, and numbers reported by the strategy
+
+    @property
+    def metrics(self) -> dict[str, float | None]:
+        """All of them, by their names in metrics.jsonl."""
+        has_test = self.loss is not None or self.accuracy is not None
+        return {**({"test_loss": self.loss, "test_accuracy": self.accuracy} if has_test else {}), **self.more}
+
+
+class Reporter:
+    """Base class of all reporters; it does nothing. Only rank 0 has reporters."""
+
+    def on_start(self, info: RunInfo) -> None:
+        """Called before the first step."""
+
+    def keep_step(self, record: StepRecord) -> None:
+        """Called after every step, before its checkpoint is written: a run resumed from this checkpoint must find the
+        step saved.
+
+        A preempted job may be killed within a second, so this must not print or wait.
+        """
+
+    def on_step(self, record: StepRecord) -> None:
+        """Called after every step."""
+
+    def on_evaluate(self, record: EvaluationRecord) -> None:
+        """Called after every evaluation."""
+
+    def on_checkpoint(self, step: int, path: Location) -> None:
+        """Called after a checkpoint is complete on disk."""
+
+    def on_note(self, message: str) -> None:
+        """Called with a message for the user, e.g. about a skipped step."""
+
+    def on_end(self, summary: Mapping[str, Any]) -> None:
+        """Called after the last step, with the content of summary.json; if possible also after a stop or a failure."""

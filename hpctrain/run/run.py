@@ -1,0 +1,482 @@
+"""`Run`: gives a training loop its run directory, reports, checkpoints and stop requests.
+
+A script uses its first methods. The trainer of a job uses the same object, and keeps the position in its data itself.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, replace
+from functools import cached_property
+from os import PathLike, fspath
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import numpy as np
+
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.storage import Location
+from hpctrain.collectives.group import Group
+from hpctrain.comm.clocks import clock_offsets
+from hpctrain.comm.trace_json import Trace, trace_json
+from hpctrain.errors import HpctrainError, ModelError, SettingsError
+from hpctrain.job.describe import written
+from hpctrain.job.record import script_record
+from hpctrain.job.run_settings import RunSettings, script_settings
+from hpctrain.launch.cores import set_threads
+from hpctrain.launch.environment import given_settings
+from hpctrain.launch.environment_json import environment_facts
+from hpctrain.launch.startup import Startup, words
+from hpctrain.launch.world import World, joined_world
+from hpctrain.printable import say
+from hpctrain.resilience.fatal import end_world_on_exceptions
+from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_checkpoint
+from hpctrain.run.device import describe_device, use_torch_device
+from hpctrain.run.loader import RunLoader, batch_source
+from hpctrain.run.logged_values import as_numbers
+from hpctrain.run.reporters.build import reporters_of
+from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
+from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
+from hpctrain.run.session import Session
+from hpctrain.run.summary import as_it_ended
+from hpctrain.run.timing.step_statistics import StepStatistics
+from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.tracked import TrackedState
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.whole_file import write_json, write_whole
+
+if TYPE_CHECKING:
+    import torch
+
+log = logging.getLogger("hpctrain")
+
+
+class Run:
+    """What a job has, for your own loop: see docs/howto/run.md.
+
+        with hpctrain.Run("rain", dir="runs/rain") as run:
+            model, optimizer = hpctrain.distribute(model.to(run.device), optimizer)
+            loader = run.loader(dataset, batch_size=64)
+            run.track(model=model, optimizer=optimizer)
+            for epoch in run.epochs(100):
+                for inputs, targets in loader:
+                    optimizer.zero_grad()
+                    loss = run.mean((model(inputs) - targets) ** 2)
+                    loss.backward()
+                    optimizer.step()
+                    run.step(loss=loss)
+
+    All ranks make the same calls, except `log` and `note`.
+
+    Attributes:
+        world: all ranks.
+        num_steps: made so far, with those of earlier starts.
+        final: the figures of the summary, by name.
+        summary: the content of summary.json, from the end on.
+    """
+
+    world: Group
+    settings: RunSettings
+    session: Session
+    run_dir: RunDir
+    saver: CheckpointSaver
+    tracked: TrackedState
+    timer: StepTimer
+
+    def __init__(
+        self, name: str = "run", *settings: str, dir: str | PathLike[str] | None = None, seed: int | None = None
+    ) -> None:
+        """Nothing happens until the `with` block begins.
+
+        Args:
+            name: of the run.
+            settings: those of the sections `run` and `checkpoint`, such as "checkpoint.every_minutes=30", and the step
+                limit "training.max_steps=1000". Those in the environment variable HPCTRAIN_SETTINGS take precedence.
+            dir: the run directory; the run continues from its newest checkpoint. Default: a new one in runs/NAME.
+            seed: of the order of samples and of their augmentation; default: 0, or that of the continued run.
+        """
+        named = [f"run.name={written(name)}", *([] if seed is None else [f"run.seed={seed}"])]
+        if dir is not None:
+            named += [f"run.dir={written(fspath(dir))}", "run.resume=auto"]
+        self._overrides = [*named, *settings]
+        self.stop_request = StopRequest()
+        self.reporters: Sequence[Reporter] = ()
+        self.statistics = StepStatistics()
+        self.checkpoint: Checkpoint | None = None  # that is continued
+        self.info: RunInfo | None = None
+        self.num_steps = 0
+        self.final: dict[str, float] = {}
+        self.summary: dict[str, Any] = {}
+        self.wants_checkpoint = self.wants_end = False
+        self._is_script = True
+        self._loop: ScriptLoop | None = None
+        self._notes: list[str] = []  # for the header
+        self._record: Mapping[str, Any] = {}
+        self._until_the_end = ExitStack()
+
+    @classmethod
+    def of_job(cls, world: World, settings: RunSettings) -> Run:
+        """For the trainer. Outside of a `with` block it writes nothing but checkpoints, to `run.dir`."""
+        run = cls()
+        run._is_script = False
+        run._join(world, settings)
+        run._use(RunDir(Path(settings.run.dir)), None)
+        return run
+
+    def _join(self, world: World, settings: RunSettings) -> None:
+        self.world, self.settings, self.session = world.group, settings, Session(world)
+        self._trace = Trace() if settings.run.trace else None
+        self.timer = StepTimer(world.group.traffic, self._trace)
+
+    def _use(self, run_dir: RunDir, checkpoint: Checkpoint | None) -> None:
+        self.run_dir, self.checkpoint = run_dir, checkpoint
+        self.saver = CheckpointSaver(self.settings.checkpoint, run_dir.storage, self.world.comm)
+        self.tracked = TrackedState(self.world, checkpoint, self.note)
+
+    def __enter__(self) -> Self:
+        try:
+            self._until_the_end.enter_context(self.stop_request)
+            if self._is_script:
+                self._join_as_script()
+            self.startup.end("import")
+            run_dir = self.session.open(self.settings, self._until_the_end)
+            self.startup.end("run_dir")
+            checkpoint, notes = find_checkpoint(self.settings.run.resume, run_dir, self.world.comm)
+            self._notes += notes
+            self._use(run_dir, checkpoint)
+            self.startup.end("resume")
+            if self._is_script:
+                self._begin_script()
+        except BaseException as error:
+            self._close(error)
+            raise
+        return self
+
+    def _join_as_script(self) -> None:
+        world = joined_world()
+        self.session = Session(world)
+        settings = world.ranks.collect(lambda: script_settings([*self._overrides, *given_settings()]))[0]
+        world.ranks.each(lambda: check_installed(settings.run.metrics_to if world.group.rank == 0 else ()))
+        if settings.run.threads:
+            set_threads(settings.run.threads)
+            world = replace(world, threads=settings.run.threads)
+        self._join(world, settings)
+
+    def _begin_script(self) -> None:
+        if self.checkpoint:
+            self.num_steps = self.checkpoint.step
+            seed, run = self.checkpoint.state.get("seed", self.seed), self.settings.run
+            if "seed" in run.model_fields_set and seed != run.seed:
+                raise SettingsError(
+                    f"the run was begun with seed {seed}, and cannot be continued with seed {run.seed}: restore it, or "
+                    "start again in another directory"
+                )
+            self.settings = replace(self.settings, run=run.model_copy(update={"seed": seed}))
+        self._loop = ScriptLoop(self)
+        if "torch" in sys.modules:
+            _ = self.device  # before the script allocates on a GPU
+        self.describe(script_record(self.settings.tables(), sys.argv))
+
+    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+        if isinstance(error, SystemExit) and (self.summary or error.code in (0, None)):
+            error = None
+        try:
+            if error is None and self._loop and not self.summary:
+                self._loop.finish()
+        except BaseException as failure:
+            self._close(failure)
+            raise
+        self._close(error)
+
+    def _close(self, error: BaseException | None) -> None:
+        with self._until_the_end:
+            self._loop = None
+            if error is not None and self._is_script:
+                self.fail(error)
+                if hasattr(self, "session"):
+                    run_dir = self.session.run_dir if isinstance(error, HpctrainError) else None
+                    comm = self.session.world.comm
+                    end_world_on_exceptions(comm, run_dir.rank_log(comm.rank) if run_dir else None)
+
+    # For scripts and callbacks
+
+    @property
+    def name(self) -> str:
+        """The name of the run."""
+        return self.settings.run.name
+
+    @property
+    def dir(self) -> Path:
+        """The run directory."""
+        return self.run_dir.path
+
+    @property
+    def seed(self) -> int:
+        """The setting `run.seed`."""
+        return self.settings.run.seed
+
+    @cached_property
+    def device(self) -> torch.device:
+        """The device of this rank, which is the current one: its GPU, or else the CPU."""
+        import torch
+
+        return torch.device(use_torch_device(self.settings.run.device, self.world))
+
+    def track(self, **objects: Any) -> None:
+        """Put the state of these objects into every checkpoint, and load it now if the run is continued.
+
+        An object has `state_dict()` and `load_state_dict()`, or is a random generator, a dict, a list, a tensor or an
+        array. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or loaded.
+        """
+        self.tracked.add(objects)
+        for thing in objects.values():
+            if hasattr(thing, "register_step_pre_hook"):
+                self._until_the_end.enter_context(self.timer.timing_steps_of(thing))
+        if self._loop:
+            self._loop.after_track()
+
+    def loader(
+        self,
+        dataset: Any,
+        batch_size: int,
+        shuffle: bool = True,
+        *,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        drop_last: bool = False,
+        **options: Any,
+    ) -> RunLoader:
+        """Yields this rank's part of each batch of `batch_size` samples, which is the same on any number of ranks.
+
+        `options`: those of torch's DataLoader for its workers, such as `num_workers`. If a batch has no sample for this
+        rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight.
+        """
+        loop, common = self._script_loop("loader"), {"seed": self.seed, "rank": self.world.rank}
+        source = batch_source(
+            dataset, batch_size, shuffle=shuffle, drop_last=drop_last, collate=collate_fn, **common, **options
+        )
+        if lengths := {*self.world.comm.gather_objects(source.description)} - {source.description}:
+            raise SettingsError(
+                f"the loader has {source.description} here, and {lengths.pop()} on another rank: give all ranks the "
+                "whole data set, and the size of the global batch"
+            )
+        if all(source.description != known.description for known, _, _ in loop.sources):
+            loop.sources.append((source, dataset, batch_size))
+        return RunLoader(loop, source, dataset, batch_size)
+
+    def epochs(self, number: int) -> Iterator[int]:
+        """Like `range(number)`, from the epoch of the checkpoint on. It ends early at the step limit, or by `stop`."""
+        return self._script_loop("epochs").epochs(number)
+
+    def steps(self, number: int) -> Iterator[int]:
+        """Like `epochs`, for a loop that makes one step in each round: from `num_steps` to `number`."""
+        return self._script_loop("steps").steps(number)
+
+    def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> torch.Tensor:
+        """The mean of `values` over the global batch, on every rank; its `backward()` gives the gradient of that mean.
+
+        With `weights`, such as the number of real tokens of each sample, it is the sum of all values divided by the sum
+        of all weights; 0 if that is 0. `loader`: that of the values, if the loop has batches of several.
+        """
+        from hpctrain.run.torch_mean import global_mean
+
+        return global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
+
+    def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
+        """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
+        from hpctrain.run.torch_mean import global_sum
+
+        is_filler = self._is_filler("sum", values, loader)
+        return global_sum(self.world, values, self._script_loop("sum").num_copies, is_filler=is_filler)
+
+    def _is_filler(self, caller: str, values: Any, loader: RunLoader | None) -> bool:
+        return self._script_loop(caller).takes_filler(values, None if loader is None else loader.is_filler)
+
+    def step(self, **values: Any) -> None:
+        """End a step: log these numbers, and write a checkpoint if one is due. Call it last for each step.
+
+        Numbers that differ between ranks are averaged, by their samples. After a stop request it saves, and exits the
+        script with code 75.
+        """
+        if len(values) > MOST_VALUES:
+            raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
+        self._script_loop("step").step(as_numbers("run.step()", values))
+
+    def log(self, **values: Any) -> None:
+        """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it."""
+        numbers = as_numbers("run.log()", values)
+        named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
+        if self._loop:
+            self.begin(self._loop.info())
+        self.final.update(named)
+        record = EvaluationRecord(
+            step=self.num_steps,
+            epoch=self._loop.position.epoch if self._loop else self.epoch_of_step(self.num_steps),
+            loss=named.pop("test_loss", None),
+            accuracy=named.pop("test_accuracy", None),
+            samples=0,
+            seconds=sum(self.timer.end_step().values()),  # it does not belong to the next step
+            more=named,
+        )
+        self.report(lambda reporter: reporter.on_evaluate(record))
+
+    def save(self) -> None:
+        """Ask for a checkpoint: it is written at the end of the next step, or of this epoch."""
+        self.wants_checkpoint = True
+
+    def stop(self) -> None:
+        """Ask to end training as completed, e.g. for early stopping: at the end of the next step, or of this epoch."""
+        self.wants_end = True
+
+    def note(self, message: str) -> None:
+        """Show a message of rank 0 in the terminal and in the log."""
+        if self.info is None and not self.reporters:
+            self._notes.append(message)
+        self.report(lambda reporter: reporter.on_note(message))
+
+    def warn(self, message: str) -> None:
+        """The same for what only this rank knows."""
+        log.warning("%s", message)
+        say(f"hpctrain: rank {self.world.rank}: {message}", file=sys.stderr)
+
+    def _script_loop(self, caller: str) -> ScriptLoop:
+        if self._loop is None:
+            where = "inside `with hpctrain.Run(...) as run:`" if self._is_script else "in a script, not in a job"
+            raise SettingsError(f"run.{caller}() only works {where}")
+        return self._loop
+
+    # For the loop that drives the run
+
+    epoch_of_step: Callable[[int], int] = staticmethod(lambda step: 0)
+
+    @property
+    def startup(self) -> Startup:
+        """The time to the first step."""
+        return self.session.world.startup
+
+    @property
+    def device_name(self) -> str:
+        """For the header."""
+        return describe_device(vars(self).get("device", "cpu"))
+
+    @property
+    def learning_rate(self) -> float:
+        """That of the last step of the first tracked optimizer; nan if there is none."""
+        return self.timer.learning_rate
+
+    def describe(self, record: Mapping[str, Any]) -> None:
+        """Write job.json with this content, and environment.json. From now on a failure is this run's. All ranks."""
+        facts = environment_facts(self.world.comm, self.session.world.launcher)
+        self._record, self.session.owns_summary = record, True
+        if self.world.rank == 0:
+            write_json(self.run_dir.job, record)
+            write_json(self.run_dir.environment, facts)
+        self.startup.end("run_dir")
+
+    def begin(self, info: RunInfo) -> None:
+        """Show the header, unless that is done. Any rank."""
+        if self.info:
+            return
+        info = self.info = replace(info, notes=(*self.session.world.notes, *info.notes, *self._notes))
+        if self.world.rank == 0:
+            write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
+            tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
+            self.reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
+        self.report(lambda reporter: reporter.on_start(info))
+        log.info("%s", info)
+        log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
+
+    def report(self, event: Callable[[Reporter], None]) -> None:
+        """Tell all reporters, which only rank 0 has."""
+        for reporter in self.reporters:
+            event(reporter)
+
+    def write_checkpoint(self, state: Mapping[str, Any], *more: Snapshots, with_generators: bool = False) -> Location:
+        """Write one of the current step, with this `state`, the tracked objects and `more` arrays. All ranks."""
+        entry, tracked = self.tracked.collect(with_generators=with_generators)
+
+        def snapshots() -> Snapshots:
+            for source in (tracked, *more):
+                yield from source
+
+        with_tracked = {**state, "tracked": entry} if entry["objects"] else state
+        location = self.saver.save(self.num_steps, with_tracked, snapshots())
+        self.wants_checkpoint = False
+        self.report(lambda reporter: reporter.on_checkpoint(self.num_steps, location))
+        self.timer.end_step()  # time of the checkpoint does not belong to the next step
+        return location
+
+    def note_stop(self) -> None:
+        """Say which ranks were asked to stop. All ranks."""
+        signal = self.stop_request.signal
+        names = self.world.comm.gather_objects(signal.name if signal else None)
+        asked = {name: [rank for rank, other in enumerate(names) if other == name] for name in names if name}
+        who = " and ".join(f"{name} (rank {', '.join(map(str, ranks))})" for name, ranks in asked.items())
+        self.note(f"asked to stop by {who}: stops after step {self.num_steps}")
+
+    def end(self, status: str, more: Mapping[str, Any], last: Callable[[], None] = lambda: None) -> None:
+        """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
+        group, info = self.world, self.info
+        assert info, "begin comes first"
+        summary = {
+            "status": status,
+            "world_size": group.size,
+            "num_nodes": group.num_nodes,
+            "steps": self.num_steps,
+            "batch_size": info.batch_size,
+            "model": info.model,
+            "num_weights": info.num_weights,
+            "data": info.data,
+            "gradient_sync": info.strategy,
+            "final": self.final,
+            **self.statistics.totals(group),
+            "startup_seconds": info.startup_seconds,
+            "startup_breakdown_seconds": info.startup_breakdown_seconds,
+            "startup_slowest_seconds": info.startup_slowest_seconds,
+            "warm_up_seconds": self.statistics.warm_up_seconds(group),
+            **more,
+        }
+        self._write_times()
+        if group.rank == 0:
+            if self.num_steps == info.first_step and self.settings.run.resume == "auto":
+                summary = as_it_ended(self.run_dir, summary, self.note)
+            write_json(self.run_dir.summary, summary)
+        self.summary, self.session.owns_summary = summary, False
+        self.report(lambda reporter: reporter.on_end(summary))
+        if group.rank == 0:
+            last()
+        group.comm.idle_barrier()
+        log.info("%s after step %d", status, self.num_steps)
+
+    def _write_times(self) -> None:
+        group = self.world
+        if self._trace is not None:
+            sections = group.comm.gather_objects(self._trace.sections)
+            offsets = clock_offsets(group.comm, group.topology.nodes)
+            if group.rank == 0:
+                write_json(self.run_dir.trace, trace_json(sections, offsets))
+        if steps := self.statistics.gather_steps(group):
+            write_arrays(self.run_dir.steps, steps)
+
+    def fail(self, error: BaseException) -> None:
+        """Write to the run directory that the run failed, and restore the terminal. Any rank."""
+        if self.summary or not hasattr(self, "session"):
+            return
+        summary = self.summary = self.session.write_failure(error)
+        try:
+            self.report(lambda reporter: reporter.on_end(summary))
+        except Exception as another:  # the first error is the one to report
+            say(f"hpctrain: while ending: {another}", file=sys.stderr)
+
+
+def write_arrays(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
+    """A whole .npz file."""
+    content = io.BytesIO()
+    np.savez(content, **arrays)  # type: ignore[arg-type]
+    write_whole(path, content.getvalue())

@@ -1,0 +1,387 @@
+"""`ScriptLoop`: follows the loop of a script through its epochs, batches and steps, and decides when it saves and ends.
+
+A checkpoint is written only where a run can go on: after a step, if a loader knows the place in the epoch, or between
+two epochs. One that is due after the last batch waits for the end of the epoch, so that a continued run does not begin
+with an empty pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from math import ceil, isfinite, nan
+from typing import TYPE_CHECKING, Any, NoReturn
+from weakref import WeakKeyDictionary
+from zlib import crc32
+
+import numpy as np
+
+from hpctrain.comm.operation import Op
+from hpctrain.errors import ModelError, Preempted, SettingsError
+from hpctrain.launch.environment import SETTINGS
+from hpctrain.parallel.registry import distributed_models
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.printable import shell_line
+from hpctrain.run.batch_source import BatchSource, Replica
+from hpctrain.run.position import LoaderPass, LoopPosition
+from hpctrain.run.reporters.reporter import RunInfo, StepRecord
+from hpctrain.run.summary import facts_of_world, summary_of_model
+
+if TYPE_CHECKING:
+    from hpctrain.run.run import Run
+
+MOST_VALUES = 60
+"""In one call of `run.step`."""
+
+_NAME = "hpctrain_loop"  # under which it is tracked
+
+
+class ScriptLoop:
+    """All ranks call each method, except `info` and `replica`.
+
+    Attributes:
+        is_over: whether the run has made its last step, because of its step limit or `run.stop()`.
+        is_filler_handled: whether the script has given the current filler no weight, or has asked whether it is one.
+    """
+
+    def __init__(self, run: Run) -> None:
+        """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
+        self.run, self.position = run, LoopPosition()
+        self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
+        self.is_over = self.is_filler_handled = False
+        self._is_at_limit = self._is_stopping = self._is_due = self._has_stepped = self._has_warned = False
+        self._is_saved = True  # whether the newest checkpoint has all steps and epochs
+        self._num_epochs = self._total_steps = self._num_weights = 0
+        self._steps_per_epoch = 0
+        self._served: list[LoaderPass] = []  # those of the batches that the loop works on
+        self._is_used = False  # whether it has computed a mean or a step of them
+        self._sums: dict[str, list[float]] = {}  # of the values of this epoch's steps, and of their weights
+        self._summed_epoch: tuple[int, int] = (0, 0)
+        self._has_all_models = True
+        self._replica: Replica | None = None
+        self._steps_before = WeakKeyDictionary({one: one.num_steps for _, one in distributed_models()})
+        if run.checkpoint and _NAME not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
+            raise SettingsError(
+                f"{run.checkpoint.path} is the checkpoint of a job, which a script cannot continue: use another "
+                "directory, and hpctrain.load_model() to start from its weights"
+            )
+        run.tracked.add({_NAME: self})
+        if not self._has_all_models:
+            raise SettingsError(
+                f"the run in {run.dir} cannot be continued, because its checkpoints lack a model that it has trained: "
+                "add run.track(model=model, optimizer=optimizer), and start again in another directory"
+            )
+        self._is_at_limit = 0 < run.settings.max_steps <= run.num_steps
+        self.is_over = self.is_over or self._is_at_limit
+
+    def state_dict(self) -> dict[str, Any]:
+        """Its part of a checkpoint."""
+        return {
+            "position": self.position.state_dict(),
+            "sums": (self._summed_epoch, self._sums),
+            "final": self.run.world.comm.gather_objects(self.run.final)[0],
+            "is_stopped": self.is_over and not self._is_at_limit,
+            "has_all_models": self._has_all_models,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """At the start of the script."""
+        self.position.load_state_dict(state["position"])
+        self._summed_epoch, self._sums = state["sums"]
+        self.run.final.update(state["final"])
+        self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
+
+    # Models
+
+    def _synchronizers(self) -> list[Synchronizer]:
+        """Of the tracked models, or else of all that were distributed in the run."""
+        tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
+        return tracked or [one for _, one in distributed_models() if one not in self._steps_before]
+
+    def replica(self) -> Replica:
+        """For the next pass of a loader. Raises ModelError if the models of the run do not divide batches alike."""
+        self._replica = self._replica_of(self._synchronizers())
+        return self._replica
+
+    def _replica_of(self, synchronizers: Sequence[Synchronizer]) -> Replica:
+        world, plans = self.run.world, [synchronizer.plan for synchronizer in synchronizers]
+        if other := next((plan for plan in plans if plan.world.size != world.size), None):
+            raise ModelError(
+                f"the run has {world.size} ranks, but a model is distributed over {other.world.size}: to train with a "
+                "part of the ranks, call hpctrain.init(comm=...) with it before the run"
+            )
+        found = {Replica(plan.part_of_batch(plan.axes["data"])[0], plan.num_replicas) for plan in plans}
+        if len(found) > 1:
+            raise ModelError("the models of the run have different meshes, so a rank would need other samples for each")
+        return found.pop() if found else Replica(world.rank, world.size)
+
+    @property
+    def num_copies(self) -> int:
+        """The number of ranks that compute the same samples."""
+        axes = next((synchronizer.plan.axes for synchronizer in self._synchronizers()), None)
+        return axes["pipeline"].size * axes["tensor"].size * axes["domain"].size if axes else 1
+
+    def after_track(self) -> None:
+        """Loading the states may have drawn random numbers."""
+        if not self._has_stepped:
+            self.run.tracked.restore_generators()
+            self._num_weights = sum(one.num_weights() for one in dict.fromkeys(self._synchronizers()))
+        self.run.timer.end_step()
+
+    # Epochs and batches
+
+    def epochs(self, number: int) -> Iterator[int]:
+        """See `Run.epochs`."""
+        position = self.position
+        if position.is_inside:
+            raise SettingsError("run.epochs() is used inside a loop over run.epochs(): use range() for the inner one")
+        self._num_epochs, is_left = number, False
+        try:
+            if position.enter_epochs():
+                while position.epoch < number and not self.is_over:
+                    self._begin_work()
+                    yield position.epoch
+                    self._end_epoch(is_last=position.epoch + 1 == number)
+            is_left = True
+        finally:
+            self._is_saved = self._is_saved and (is_left or self._is_at_limit)
+            position.leave_epochs()
+
+    def _end_epoch(self, *, is_last: bool) -> None:
+        if self._is_at_limit and self._is_saved:
+            return  # the checkpoint is that of the last step, so that a higher limit goes on from there
+        self._check_restored()
+        self.position.next_epoch()
+        self._is_saved = False
+        self._vote({}, 0)
+        if is_last or self.is_over or self._is_due or self._is_stopping:
+            self._save()
+        if self._is_stopping and not (is_last or self.is_over):
+            self._exit_preempted()
+
+    def steps(self, number: int) -> Iterator[int]:
+        """See `Run.steps`."""
+        self._total_steps = number
+        self._begin_work()
+        for step in range(self.run.num_steps, number):
+            if self.is_over:
+                break
+            yield step
+
+    def _begin_work(self) -> None:
+        self.run.timer.end_step()
+        if not self._has_stepped:
+            self.run.tracked.restore_generators()
+            self.run.startup.end("model")
+
+    def begin_pass(self, source: BatchSource) -> LoaderPass:
+        """A loader is iterated."""
+        current, was_open = self.position.begin_pass(source.description)
+        current.length = source.length
+        if was_open or not (self._has_stepped or self.run.checkpoint or self.position.open_passes):
+            self._begin_work()
+        return current
+
+    @contextmanager
+    def serving(self, current: LoaderPass) -> Iterator[None]:
+        """Context in which the loop has the newest batch of a pass."""
+        assert current.batch
+        earlier = [] if self._is_used else [one for one in self._served if one.batch and one is not current]
+        self._served, self._is_used = [*earlier, current], False
+        if current.batch.num_samples:
+            if not earlier:
+                self._set_filler(is_filler=False)
+            yield
+            return
+        self.is_filler_handled = False
+        calls = self._set_filler(is_filler=True)
+        try:
+            yield
+        finally:
+            is_handled = self._set_filler(is_filler=False) != calls or self.is_filler_handled
+        if not is_handled and not self._has_warned:
+            self._has_warned = True
+            self.run.warn(
+                f"a batch of {current.batch.global_size} samples has none for this rank, which got a filler, and the "
+                "loop has counted it as a sample: use run.mean() or run.sum(), or ask for loader.is_filler"
+            )
+
+    def _set_filler(self, *, is_filler: bool) -> int:
+        """Returns a number that changes if `forward_backward` has left out a filler."""
+        return sum(synchronizer.note_filler(is_filler=is_filler) for synchronizer in self._synchronizers())
+
+    def takes_filler(self, values: Any, loader_is_filler: bool | None) -> bool:
+        """Whether these values of the current batch are those of a filler. Raises ModelError if that is not clear."""
+        self._is_used = self.is_filler_handled = True
+        if loader_is_filler is not None:
+            return loader_is_filler
+        passes = [one for one in self._served if one.batch] or self.position.open_passes[:1]
+        counts = {one.batch.num_samples for one in passes if one.batch}
+        if 0 not in counts or len(counts) == 1:
+            return 0 in counts
+        if getattr(values, "shape", ())[:1] in {(count,) for count in counts if count > 1}:
+            return False
+        if 1 not in counts and getattr(values, "shape", ())[:1] == (1,):
+            return True
+        raise ModelError(
+            "the loop has batches of several loaders, and only one of them has no samples for this rank: say which "
+            "one the values are of, run.mean(values, loader=loader)"
+        )
+
+    # Steps
+
+    def step(self, values: Mapping[str, float]) -> None:
+        """See `Run.step`."""
+        run, position = self.run, self.position
+        if self.is_over:  # a loop that does not end with its loader
+            self.finish()
+            raise SystemExit(0)
+        seconds = run.timer.end_step()
+        seconds["compute"], seconds["other"] = seconds["compute"] + seconds["other"], 0.0
+        self._check_restored()
+        self._is_used, self._is_saved = True, False
+        passes = position.open_passes
+        _, samples, own = map(sum, zip([0, 0, 0], *(one.since_step for one in passes), strict=True))
+        if not self._has_stepped:
+            self._first_step(passes)
+        for one in passes:
+            one.has_steps, one.since_step = True, [0, 0, 0]
+        means = self._vote(values, own if samples else 1)
+        run.num_steps += 1
+        record = self._record(means, samples, seconds)
+        run.statistics.add(seconds, 0 if run.world.rank else samples)
+        self._is_at_limit = run.num_steps == run.settings.max_steps
+        self.is_over = self.is_over or self._is_at_limit
+        self._is_due = self._is_due or run.saver.is_due_by_steps(run.num_steps)
+        run.report(lambda reporter: reporter.keep_step(record))
+        can_wait = position.is_at_last_batch  # for the end of the epoch
+        if position.can_continue and (self._is_at_limit or self._is_stopping):
+            self._save()
+        run.report(lambda reporter: reporter.on_step(record))
+        if position.can_continue and not can_wait:
+            if self._is_due:
+                self._save()
+            if self._is_stopping and not self.is_over and run.num_steps != self._total_steps:
+                self._exit_preempted()
+
+    def _check_restored(self) -> None:
+        if not self._has_stepped:
+            self.position.check_found()
+            self.run.tracked.end_restoring()
+
+    def _first_step(self, passes: list[LoaderPass]) -> None:
+        self._has_stepped = True
+        tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
+        trained = [one for _, one in distributed_models() if one.num_steps > self._steps_before.get(one, 0)]
+        if passes and trained and self._replica_of(trained) != self._replica:
+            raise ModelError(
+                "the loader has divided the batch without knowing the mesh of the model: call distribute() and "
+                "run.track(model=model) before the loop"
+            )
+        self._has_all_models = all(any(one is known for known in tracked) for one in trained)
+        if not self._has_all_models:
+            self.run.note("the run cannot be continued, because its model is not passed to run.track()")
+        if passes and passes[0].length:
+            self._steps_per_epoch = ceil(passes[0].length / max(passes[0].since_step[0], 1))
+        self.run.begin(self.info())
+
+    def _vote(self, values: Mapping[str, float], weight: int) -> dict[str, float]:
+        """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
+        run, names = self.run, sorted(values)
+        checksum = crc32(" ".join(names).encode())
+        votes = [bool(run.stop_request), run.wants_checkpoint or run.saver.is_due_by_time(), run.wants_end]
+        numbers = np.zeros(5 + MOST_VALUES)  # the same length whatever a rank passes
+        numbers[: 5 + len(names)] = (
+            *votes,
+            checksum,
+            weight,
+            *(values[name] * weight if weight else 0 for name in names),
+        )
+        stops, saves, ends, checksums, total, *sums = run.world.all_reduce(numbers, Op.SUM).tolist()
+        if checksums != checksum * run.world.size:
+            raise ModelError(
+                f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
+                "names on all ranks, or use run.log() for what only rank 0 has"
+            )
+        self._is_stopping = self._is_stopping or bool(stops)
+        self._is_due = self._is_due or bool(saves)
+        self.is_over = self.is_over or bool(ends)
+        means = dict(zip(names, sums, strict=False))
+        return {name: means[name] / total if total else nan for name in values}
+
+    def _record(self, means: dict[str, float], samples: int, seconds: Mapping[str, float]) -> StepRecord:
+        run, epoch = self.run, self.position.epoch
+        if self._summed_epoch != (self.position.phase, epoch):
+            self._summed_epoch, self._sums = (self.position.phase, epoch), {}
+        for name, mean in means.items():
+            if isfinite(mean):
+                total, weight = self._sums.get(name, (0.0, 0.0))
+                total, weight = self._sums[name] = [total + mean * (samples or 1), weight + (samples or 1)]
+                run.final[f"train_{name}"] = total / weight
+        return StepRecord(
+            step=run.num_steps,
+            epoch=epoch,
+            loss=means.pop("loss", nan),
+            accuracy=means.pop("accuracy", None),
+            learning_rate=means.pop("learning_rate", run.learning_rate),
+            samples=samples,
+            seconds=seconds,
+            bytes_sent=run.world.traffic.bytes_sent,
+            more=means,
+        )
+
+    # Checkpoints and the end
+
+    def _save(self) -> None:
+        if not self._is_saved:
+            self.run.write_checkpoint({"seed": self.run.seed}, with_generators=True)
+        self._is_saved, self._is_due = True, False
+
+    def _exit_preempted(self) -> NoReturn:
+        self.run.note_stop()
+        self._end("preempted")
+        raise SystemExit(Preempted.exit_code)
+
+    def finish(self) -> None:
+        """The script has come to its end."""
+        if self._has_stepped:
+            self._save()
+        self._end("completed")
+
+    def _end(self, status: str) -> None:
+        run = self.run
+        run.begin(self.info())
+        synchronizer = next(iter(self._synchronizers()), None)
+        per_epoch = self._steps_per_epoch
+        epochs = run.num_steps / per_epoch if per_epoch else self.position.epoch
+        run.end(status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})})
+
+    def info(self) -> RunInfo:
+        """What is known so far; totals that are not known are 0."""
+        run, synchronizer = self.run, next(iter(self._synchronizers()), None)
+        described = {one.source for one in self.position.open_passes[:1]}
+        found = [entry for entry in self.sources if entry[0].description in described] or self.sources
+        source, dataset, batch_size = found[0] if found else (None, None, 0)
+        per_epoch = self._steps_per_epoch or (source and source.length) or 1
+        total = self._total_steps or self._num_epochs * per_epoch * bool(source is None or source.length)
+        modules = [model.module for model in run.tracked.models] or [
+            thing for thing in run.tracked.objects.values() if hasattr(thing, "named_parameters")
+        ]
+        kinds = " and ".join(type(module).__name__ for module in dict.fromkeys(modules))
+        settings = shell_line([shell_line([f"run.dir={run.dir}", "run.resume=auto"])])
+        return RunInfo(
+            name=run.name,
+            run_dir=run.dir,
+            device=run.device_name,
+            model=kinds + f", {self._num_weights:,} weights" * bool(kinds and self._num_weights),
+            num_weights=self._num_weights,
+            data=f"{type(dataset).__name__}: {source.description}" if source else "",
+            batch_size=batch_size,
+            epochs=self._num_epochs,
+            total_steps=min(filter(None, (total, run.settings.max_steps)), default=0),
+            first_step=run.num_steps,
+            notes=(),
+            how_to_continue="the same command"
+            + ("" if run.settings.run.resume == "auto" and run.settings.run.dir else f", with {SETTINGS}={settings}"),
+            **facts_of_world(run.session.world, synchronizer),
+        )

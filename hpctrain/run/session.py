@@ -1,0 +1,113 @@
+"""`Session`: one start of a run in its directory: the lock, the logs, the watchdog, and the record of a failure."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from contextlib import ExitStack
+from typing import Any
+
+from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, StoreUnavailableError
+from hpctrain.job.run_settings import RunSettings
+from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.world import World
+from hpctrain.resilience.fatal import end_for_lost_rank, end_world
+from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
+from hpctrain.run.reporters.rank_log import log_file
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.whole_file import write_json
+
+log = logging.getLogger("hpctrain")
+
+
+class Session:
+    """The facts that are known of a run so far, to report a failure.
+
+    Attributes:
+        run_dir: from `open` on.
+        strategy: for the summary of a failure.
+        owns_summary: whether a failure may overwrite summary.json.
+    """
+
+    def __init__(self, world: World, run_dir: RunDir | None = None) -> None:
+        self.world, self.run_dir = world, run_dir
+        self.strategy = ""
+        self.owns_summary = False
+
+    def open(self, settings: RunSettings, until_the_end: ExitStack) -> RunDir:
+        """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks."""
+        group = self.world.group
+
+        def create() -> RunDir | None:
+            if group.rank:
+                return None
+            created = RunDir.open(settings.run)
+            until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
+            return created
+
+        run_dir = self.run_dir = self.world.ranks.collect(create)[0]
+        assert run_dir
+        handler = log_file(run_dir.rank_log(group.rank))
+        until_the_end.callback(handler.close)
+        until_the_end.callback(log.removeHandler, handler)
+        log.addHandler(handler)
+        log.setLevel(logging.INFO)
+        # A script may print what other libraries log; these lines are for the file.
+        until_the_end.callback(setattr, log, "propagate", log.propagate)
+        log.propagate = False
+        log.info("rank %d of %d on %s", group.rank, group.size, socket.gethostname())
+        self._start_watchdog(settings, run_dir)
+        return run_dir
+
+    def _start_watchdog(self, settings: RunSettings, run_dir: RunDir) -> None:
+        """Record the calls of this rank in the run directory, and start the stall watch. All ranks."""
+        world, comm = self.world, settings.comm
+
+        def after(stall: CommunicationError) -> None:
+            log.error("%s", stall)
+            if comm.stall_action == "stop" or isinstance(stall, DeadlockError):
+                self.write_failure(stall)
+                end_world(stall, world.comm, run_dir.rank_log(world.group.rank))
+
+        def after_loss(loss: CommunicationError) -> None:
+            self.write_failure(loss)
+            log.error("%s", loss)
+            end_for_lost_rank(loss, world.comm)
+
+        world.watchdog.watch_peers(world.group.node_comm, after_loss)
+        try:
+            world.watchdog.recorder.record_to(run_dir.flight(world.group.rank))
+        except OSError as error:
+            log.warning("no flight record: %s", error)
+        world.watchdog.watch_stalls(world.comm, comm.stall_seconds, after, run_dir.stalls)
+        if comm.check:
+            world.group.check_calls()
+
+    def write_failure(self, error: BaseException) -> dict[str, Any]:
+        """Write to summary.json that the run failed, if possible; returns its content. Any rank, any thread.
+
+        The results of an earlier run in this directory are kept until this run has continued it.
+        """
+        group, run_dir = self.world.group, self.run_dir
+        summary = {
+            "status": "failed",
+            "error": f"rank {group.rank}: {type(error).__name__}: {error}",
+            "world_size": group.size,
+            "num_nodes": group.num_nodes,
+            "strategy": self.strategy,
+        }
+        if run_dir is None:
+            return summary
+        writes = self.owns_summary or not run_dir.summary.exists()
+        if isinstance(error, StoreUnavailableError):  # one rank counts this start
+            before = earlier_summary(run_dir)
+            summary = without_progress(before, summary)
+            error.args = (f"{error}. {GIVEN_UP if summary['status'] == 'failed' else 'Start the job again later'}",)
+            writes = group.rank == 0 and (writes or before.get("status") != "completed")
+        if writes:
+            log.error("failed: %s", summary["error"])  # first: it tells `watch` that the summary is of this start
+            try:
+                write_json(run_dir.summary, summary)
+            except HpctrainError as another:  # e.g. a full disk: the first error is the one to report
+                log.error("%s", another)
+        return summary

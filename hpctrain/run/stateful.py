@@ -1,0 +1,77 @@
+"""How `Run.track` gets and sets the state of an object, and the random generators of the process."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, MutableMapping, MutableSequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hpctrain.errors import ModelError
+
+
+@dataclass(frozen=True)
+class Stateful:
+    """Functions that return the state of an object, and that load one into it."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+def stateful(name: str, thing: Any) -> Stateful:
+    """For objects with `state_dict`, random generators, and what can be changed in place. Raises ModelError."""
+    torch = sys.modules.get("torch")
+    if hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict") and not isinstance(thing, type):
+        return Stateful(thing.state_dict, thing.load_state_dict)
+    if isinstance(thing, random.Random):
+        return Stateful(thing.getstate, thing.setstate)
+    if isinstance(thing, np.random.Generator):
+        return Stateful(lambda: thing.bit_generator.state, partial(setattr, thing.bit_generator, "state"))
+    if isinstance(thing, np.random.RandomState) or (torch and isinstance(thing, torch.Generator)):
+        return Stateful(thing.get_state, thing.set_state)
+    if isinstance(thing, MutableMapping | MutableSequence | np.ndarray) or (torch and torch.is_tensor(thing)):
+        return Stateful(lambda: thing, partial(_replace_content, thing))
+    raise ModelError(
+        f"{name} cannot be tracked, because a {type(thing).__name__} has no state_dict() and load_state_dict(): add "
+        f'them, or keep its values in a dict, and track that: state = {{"{name}": ...}}; run.track(state=state)'
+    )
+
+
+def _replace_content(thing: Any, content: Any) -> None:
+    if isinstance(thing, MutableMapping):
+        thing.clear()
+        thing.update(content)
+    elif isinstance(thing, MutableSequence):
+        thing.clear()
+        thing.extend(content)
+    elif thing.shape != content.shape:
+        raise ValueError(f"its shape was {tuple(content.shape)}, and is {tuple(thing.shape)}")
+    else:
+        (thing if isinstance(thing, np.ndarray) else thing.detach())[...] = content
+
+
+def global_generators() -> dict[str, Stateful]:
+    """Those of Python, NumPy and torch; that of the current GPU only if it is in use."""
+    found = {"python": Stateful(random.getstate, random.setstate)}
+    found["numpy"] = Stateful(np.random.get_state, np.random.set_state)
+    if torch := sys.modules.get("torch"):
+        found["torch"] = Stateful(torch.get_rng_state, torch.set_rng_state)
+        if torch.cuda.is_initialized():
+            found["cuda"] = Stateful(torch.cuda.get_rng_state, torch.cuda.set_rng_state)
+    return found
+
+
+def seed_generator(name: str, seed: int) -> None:
+    """One of `global_generators`."""
+    if name == "python":
+        random.seed(seed)
+    elif name == "numpy":
+        np.random.seed(seed % 2**32)
+    elif name == "torch":
+        sys.modules["torch"].default_generator.manual_seed(seed)
+    else:
+        sys.modules["torch"].cuda.manual_seed(seed)

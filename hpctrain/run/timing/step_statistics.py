@@ -1,0 +1,101 @@
+"""Statistics of the steps of a run: their times and samples, and the part of summary.json computed from them."""
+
+from __future__ import annotations
+
+import resource
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
+from hpctrain.run.timing.step_timer import SECTIONS
+
+KEPT_STEPS = 1000
+"""Maximum number of steps kept for each rank."""
+_MOST_ROWS = 1 << 22  # maximum total number of rows, so that rank 0 needs at most some 100 MB
+_MOST_STEPS = 100_000  # maximum number of steps for the median; long runs have many more
+_WARM_UP_STEPS = 3
+
+
+class StepStatistics:
+    """Adds up the steps of this rank."""
+
+    def __init__(self) -> None:
+        self._num_steps = 0
+        # seconds of the first step, which includes warm-up, and of all steps
+        self._first_seconds = self._all_seconds = 0.0
+        self._step_seconds: deque[float] = deque(maxlen=_MOST_STEPS)  # seconds of each step after the first
+        self._section_seconds = dict.fromkeys(SECTIONS, 0.0)
+        self._samples = 0
+        self._newest: deque[list[float]] = deque(maxlen=KEPT_STEPS)  # seconds of each section
+
+    def add(self, seconds: Mapping[str, float], samples: int) -> None:
+        """Add one step: the seconds of its sections, and this rank's samples."""
+        of_step = sum(seconds.values())
+        if self._num_steps:
+            self._step_seconds.append(of_step)
+        else:
+            self._first_seconds = of_step
+        self._num_steps += 1
+        self._all_seconds += of_step
+        self._newest.append([seconds[name] for name in SECTIONS])
+        for name, elapsed in seconds.items():
+            self._section_seconds[name] += elapsed
+        self._samples += samples
+
+    def warm_up_seconds(self, group: Group) -> float:
+        """Time of the first step minus that of a median one, the largest over ranks; never below 0. All ranks.
+
+        After only a few steps the median step may itself be slow; then the result is 0.
+        """
+        mine = self._first_seconds - float(np.median(self._step_seconds)) if self._step_seconds else 0.0
+        return max(0.0, *group.comm.gather_objects(mine))
+
+    def totals(self, group: Group) -> dict[str, Any]:
+        """The part of summary.json that is computed from steps, the same on every rank. All ranks.
+
+        `step_seconds` are those of the slowest rank in each step; `breakdown_seconds` a step's mean over ranks;
+        `train_seconds` the total of all steps on the slowest rank, without the time between them, e.g. evaluations.
+        """
+        steps = np.array(self._step_seconds or [self._first_seconds])
+        group.all_reduce(steps, Op.MAX)
+        sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
+        group.all_reduce(sections, Op.MEAN)
+        per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
+        totals = group.comm.gather_objects((self._samples, self._all_seconds))
+        samples, seconds = sum(samples for samples, _ in totals), max(seconds for _, seconds in totals)
+        return {
+            "samples_per_second": samples / seconds if seconds else 0.0,
+            "train_seconds": seconds,
+            "step_seconds": {"median": float(np.median(steps)), "p90": float(np.quantile(steps, 0.9))},
+            "breakdown_seconds": dict(zip(SECTIONS, sections.tolist(), strict=True)),
+            "peak_rss_bytes": [rss for rss, _ in per_rank],
+            "bytes_sent": [sent for _, sent in per_rank],
+        }
+
+    def gather_steps(self, group: Group) -> dict[str, np.ndarray]:
+        """Seconds of the newest steps by section, float32 (steps, ranks), on rank 0; nothing on others. All ranks.
+
+        At most `KEPT_STEPS`, fewer in very large worlds; the same number for each rank; and without the first steps,
+        which are slower, if there are more.
+        """
+        cold = max(0, _WARM_UP_STEPS - (self._num_steps - len(self._newest)))
+        mine = np.array(self._newest, np.float32).reshape(-1, len(SECTIONS))
+        mine = mine[min(cold, max(len(mine) - 1, 0)) :]
+        length = min([*group.comm.gather_objects(len(mine)), max(1, _MOST_ROWS // group.size)])
+        if not length:
+            return {}
+        mine = mine[-length:]
+        if group.rank:
+            group.send(mine, 0)
+            return {}
+        ranks = [mine, *(group.recv(np.empty_like(mine), rank) for rank in range(1, group.size))]
+        return dict(zip(SECTIONS, np.stack(ranks).transpose(2, 1, 0), strict=True))
+
+
+def peak_rss_bytes() -> int:
+    """The peak memory of this process."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024

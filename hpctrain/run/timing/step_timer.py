@@ -1,0 +1,90 @@
+"""Step timer: how the time of a step is spent."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from math import nan
+from typing import Any
+
+from hpctrain.comm.trace_json import Trace
+from hpctrain.comm.traffic_counter import TrafficCounter
+from hpctrain.data.prefetch import THREAD_NAME
+from hpctrain.launch.cores import RunQueue
+from hpctrain.run.timing.pass_log import PassLog
+
+SECTIONS = ("compute", "communication", "optimizer", "data", "other")
+_HELPERS = {"compute": "", "data": THREAD_NAME}  # where delays are counted, and the thread that this one waits for
+
+
+class StepTimer:
+    """Divides the wall time of each step into sections that add up to the whole.
+
+    Communication happens inside other sections (an optimizer step averages gradients first), so its seconds are taken
+    from the group's own count and subtracted from the enclosing section.
+
+    Attributes:
+        passes: the same time, by pass and micro-batch.
+        run_queue: if set, `delayed_seconds` are counted.
+        delayed_seconds: total time in "compute" and in "data" in which this thread, or the one that reads the data, was
+            ready to run but had no core.
+        learning_rate: in the last step of the first optimizer that is timed by `timing_steps_of`.
+    """
+
+    def __init__(self, traffic: TrafficCounter, trace: Trace | None = None) -> None:
+        """`traffic` counts communication; every section is also added to `trace`, if there is one."""
+        self._traffic = traffic
+        self._trace = trace
+        if trace is not None:
+            traffic.on_timed = partial(trace.add, "communication")
+        self.passes = PassLog(traffic, trace)
+        self.run_queue: RunQueue | None = None
+        self.delayed_seconds = dict.fromkeys(_HELPERS, 0.0)
+        self.learning_rate = nan
+        self._optimizers: list[Any] = []
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        self._start = time.perf_counter()
+        self._communication_before = self._traffic.seconds
+        self._seconds = dict.fromkeys(SECTIONS, 0.0)
+
+    @contextmanager
+    def section(self, name: str) -> Iterator[None]:
+        """Count the time of a block as `name`, without the part that is communication."""
+        run_queue, helper = self.run_queue if name in _HELPERS else None, _HELPERS.get(name, "")
+        delayed = run_queue.seconds(helper) if run_queue else 0.0
+        start, communication = time.perf_counter(), self._traffic.seconds
+        yield
+        elapsed = time.perf_counter() - start
+        inside = self._traffic.seconds - communication
+        self._seconds[name] += elapsed - inside
+        if run_queue:
+            self.delayed_seconds[name] += max(0.0, min(run_queue.seconds(helper) - delayed, elapsed - inside))
+        if self._trace is not None:
+            self._trace.add(name, start, elapsed)
+
+    @contextmanager
+    def timing_steps_of(self, optimizer: Any) -> Iterator[None]:
+        """Context in which the steps of a torch optimizer count as "optimizer"."""
+        sections = ExitStack()
+        self._optimizers.append(optimizer)
+
+        def begin(*_: object) -> None:
+            sections.close()  # the step of a subclass calls that of its base
+            sections.enter_context(self.section("optimizer"))
+            if optimizer is self._optimizers[0]:
+                self.learning_rate = float(optimizer.param_groups[0]["lr"])
+
+        with optimizer.register_step_pre_hook(begin), optimizer.register_step_post_hook(lambda *_: sections.close()):
+            yield
+
+    def end_step(self) -> dict[str, float]:
+        """Seconds of each section since the last step ended; "other" is the time outside all sections."""
+        seconds = self._seconds
+        seconds["communication"] += self._traffic.seconds - self._communication_before
+        seconds["other"] += max(0.0, time.perf_counter() - self._start - sum(seconds.values()))
+        self._begin_step()
+        return seconds

@@ -1,0 +1,233 @@
+"""Reads batches of a user's data set with torch's DataLoader, with random numbers that depend on the sample alone."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import traceback
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, default_collate
+
+from hpctrain.data.order import Indices
+from hpctrain.errors import DataError, HpctrainError, SettingsError
+from hpctrain.resilience.stop_request import SIGNALS
+from hpctrain.run.stateful import global_generators, seed_generator
+
+Collate = Callable[[list[Any]], Any]
+
+OPTIONS = ("num_workers", "pin_memory", "prefetch_factor", "persistent_workers", "timeout", "multiprocessing_context")
+"""The arguments of torch's DataLoader that are passed on, besides `worker_init_fn`."""
+
+_COLLATE = -1  # in the key of a seed, before the first sample of the batch
+
+
+@dataclass(frozen=True)
+class SampleRequest:
+    """Samples to read.
+
+    Attributes:
+        parts: the numbers of the samples of each batch to make; none is empty.
+        epoch: the key of their random numbers.
+    """
+
+    parts: Sequence[Indices]
+    epoch: int
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An exception, as a worker can send it: the message for the user, and the traceback."""
+
+    message: str
+    trace: str
+
+    @classmethod
+    def of(cls, what: str, error: Exception) -> Failure:
+        """`what` has raised it."""
+        last = traceback.extract_tb(error.__traceback__)[-1]
+        words = f"{error}" if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
+        place = "" if isinstance(error, HpctrainError) else f" ({Path(last.filename).name}, line {last.lineno})"
+        return cls(f"{what}: {words}{place}", "".join(traceback.format_exception(error)))
+
+    def error(self, rank: int) -> DataError:
+        """With the traceback as a note, which reaches the log."""
+        error = DataError(f"rank {rank} cannot read {self.message}")
+        error.add_note(self.trace)
+        return error
+
+
+class SampleReader:
+    """Reads from a map-style data set, in this process or in workers."""
+
+    def __init__(self, dataset: Any, collate: Collate | None, *, seed: int, rank: int, **options: Any) -> None:
+        """`rank` is for messages. Raises SettingsError for `options` that are unknown or invalid."""
+        self._rank, self._requests = rank, _Requests()
+        self._batches = _Batches(dataset, collate or default_collate, seed)
+        self._loader = data_loader(self._batches, options, self._requests)
+        self._options, self._is_reading = options, False
+
+    def read(self, requests: Iterable[SampleRequest]) -> Generator[list[Any]]:
+        """A batch for each part of each request. Raises DataError if a sample or the collate function raises."""
+        if not self._loader.num_workers and not self._loader.pin_memory:
+            yield from map(self.read_here, requests)
+            return
+        was_reading, self._is_reading = self._is_reading, True
+        # Persistent workers serve one pass at a time.
+        loader = data_loader(self._batches, self._options, requests) if was_reading else self._loader
+        self._requests.current = requests
+        try:
+            for result in loader:
+                yield self._checked(result)
+        finally:
+            self._is_reading = was_reading
+
+    def read_here(self, request: SampleRequest) -> list[Any]:
+        """The same for one request, without workers."""
+        return self._checked(self._batches[request])
+
+    def _checked(self, result: list[Any] | Failure) -> list[Any]:
+        if isinstance(result, Failure):
+            raise result.error(self._rank)
+        return result
+
+
+def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) -> DataLoader[Any]:
+    """One that yields the items of `source` as they are, and leaves torch's generator alone. Raises SettingsError.
+
+    In its workers, `get_worker_info().dataset` is `source.dataset`.
+    """
+    if unknown := sorted(options.keys() - {*OPTIONS, "worker_init_fn"}):
+        raise SettingsError(
+            f"the loader chooses the samples of each rank itself, and has no argument {unknown[0]}: it takes shuffle, "
+            f"drop_last, collate_fn, worker_init_fn, {', '.join(OPTIONS)}"
+        )
+    given = {**options, "worker_init_fn": partial(_start_worker, options.get("worker_init_fn"))}
+    try:
+        return DataLoader(source, None, sampler=sampler, collate_fn=_same, generator=torch.Generator(), **given)
+    except (ValueError, TypeError) as error:
+        raise SettingsError(f"the loader's arguments are invalid: {error}") from None
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
+    """Slurm signals every process of a job, and a rank needs its workers until it has saved."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    threading.Thread(target=_end_when_parent_asks, args=(os.getppid(),), daemon=True).start()
+    worker: Any = torch.utils.data._utils.worker
+    info = worker._worker_info
+    values = {**{key: getattr(info, key) for key in ("id", "num_workers", "seed")}, "dataset": info.dataset.dataset}
+    worker._worker_info = replace(info, **values) if hasattr(info, "__dataclass_fields__") else type(info)(**values)
+    if of_user:
+        of_user(number)
+
+
+def _end_when_parent_asks(parent: int) -> None:
+    while signal.sigwaitinfo(SIGNALS).si_pid != parent:
+        pass
+    os._exit(0)
+
+
+class _Requests:
+    """The sampler of a DataLoader, which gets other requests in each pass."""
+
+    current: Iterable[SampleRequest] = ()
+
+    def __iter__(self) -> Iterator[SampleRequest]:
+        return iter(self.current)
+
+
+class KeyedGenerators:
+    """Seeds the global generators for each sample. That takes longer than most samples, so only those that are used."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._generators = {name: one for name, one in global_generators().items() if name != "cuda"}
+        self.used: set[str] = set()
+
+    def seed(self, *key: int) -> None:
+        """Before a sample."""
+        for number, name in enumerate(self._generators):
+            if name in self.used:
+                seed_generator(name, hash((self._seed, number, *key)) % 2**63)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Context that adds to `used` the generators that have changed in it, and then restores all."""
+        before = {name: generator.get() for name, generator in self._generators.items()}
+        try:
+            yield
+        finally:
+            for name, generator in self._generators.items():
+                if name in self.used or not _is_same(generator.get(), before[name]):
+                    self.used.add(name)
+                    generator.set(before[name])
+
+
+def _is_same(state: Any, other: Any) -> bool:
+    if isinstance(state, torch.Tensor):
+        return torch.equal(state, other)
+    if isinstance(state[1], np.ndarray):
+        return bool(state[2:] == other[2:] and np.array_equal(state[1], other[1]))
+    return bool(state == other)
+
+
+class _Batches:
+    """A data set whose item is a whole `SampleRequest`."""
+
+    def __init__(self, dataset: Any, collate: Collate, seed: int) -> None:
+        self.dataset, self._collate, self._seed = dataset, collate, seed
+        self._generators: KeyedGenerators | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_generators": None}  # a spawned worker has its own
+
+    def __getitem__(self, request: SampleRequest) -> list[Any] | Failure:
+        generators = self._generators = self._generators or KeyedGenerators(self._seed)
+        while True:  # again if a generator turns out to be used
+            num_used = len(generators.used)
+            with generators.watching():
+                made = [self._batch(ids.tolist(), request.epoch, generators) for ids in request.parts]
+            if len(generators.used) == num_used:
+                return next((batch for batch in made if isinstance(batch, Failure)), made)
+
+    def _batch(self, ids: list[int], epoch: int, generators: KeyedGenerators) -> Any:
+        samples = None if generators.used else self._at_once(ids)
+        if samples is None:
+            samples = []
+            for index in ids:
+                generators.seed(epoch, index)
+                try:
+                    samples.append(self.dataset[index])
+                except Exception as error:
+                    return Failure.of(f"sample {index} of the {type(self.dataset).__name__}", error)
+        generators.seed(epoch, _COLLATE, ids[0])
+        return collated(self._collate, samples, f"the samples {', '.join(map(str, ids[:4]))}{', ...' * (len(ids) > 4)}")
+
+    def _at_once(self, ids: list[int]) -> Any:
+        """None if the data set cannot, or if it raises: single samples then show which one it was."""
+        try:
+            return self.dataset.__getitems__(ids)
+        except Exception:
+            return None
+
+
+def collated(collate: Collate, samples: list[Any], what: str) -> Any:
+    """The batch, or a `Failure`."""
+    try:
+        return collate(samples)
+    except Exception as error:
+        advice = "; if samples differ in size, pass a collate function that pads them" * (collate is default_collate)
+        failure = Failure.of(f"a batch of {what}", error)
+        return replace(failure, message=failure.message + advice)

@@ -1,0 +1,102 @@
+"""`TrackedModel`: a distributed model with its optimizers, whichever of them `Run.track` was given."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
+from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.registry import distributed_in, distributed_models
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.stateful import Stateful
+
+
+@dataclass(frozen=True)
+class TrackedModel:
+    """It stays valid after `hpctrain.close`.
+
+    Attributes:
+        module: the model, or a module that contains some or is a layer of one.
+        synchronizers: of these models.
+    """
+
+    module: Any
+    synchronizers: Sequence[Synchronizer]
+
+    @property
+    def synchronizer(self) -> Synchronizer:
+        """That of the first."""
+        return self.synchronizers[0]
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether it is not closed."""
+        return any(synchronizer is self.synchronizer for _, synchronizer in distributed_models())
+
+    @property
+    def _is_one_model(self) -> bool:
+        return any(model is self.module and found is self.synchronizer for model, found in distributed_models())
+
+    @property
+    def optimizers(self) -> list[Any]:
+        """Those that `distribute` got."""
+        return [optimizer for synchronizer in self.synchronizers for optimizer in synchronizer.optimizers]
+
+    def has_only_arrays(self) -> bool:
+        """Whether this rank can write its part alone: `ModelState` and `options` then hold all of its state."""
+        if not self._is_one_model or not is_torch(self.module):
+            return self._is_one_model
+        import torch
+
+        from hpctrain.parallel.adapters.torch_hidden_state import visible
+        from hpctrain.parallel.loop_state.torch_whole_model import has_extra_state
+
+        with self.synchronizer.local():
+            states = [(key, state) for optimizer in self.optimizers for key, state in optimizer.state.items()]
+        return not any(map(has_extra_state, self.module.modules())) and all(
+            torch.is_tensor(key)
+            and all(
+                torch.is_tensor(value) and (value.is_floating_point() or kind == "step")
+                for kind, value in visible(state).items()
+            )
+            for key, state in states
+        )
+
+    def whole(self) -> Stateful:
+        """All state, as one process holds it. All ranks."""
+        return Stateful(
+            lambda: state_dict(self.module, self.optimizers),
+            lambda state: load_state_dict(self.module, self.optimizers, state),
+        )
+
+    def options(self) -> Stateful:
+        """The learning rates and other options of its optimizers, which schedulers change."""
+        return Stateful(lambda: [*map(_options_of, self.optimizers)], self._set_options)
+
+    def _set_options(self, saved: Sequence[Sequence[Mapping[str, Any]]]) -> None:
+        before, now = [*map(len, saved)], [len(_options_of(optimizer)) for optimizer in self.optimizers]
+        if before != now:
+            raise ValueError(f"its optimizers had {before} groups of parameters, and have {now}")
+        for optimizer, groups in zip(self.optimizers, saved, strict=True):
+            for group, options in zip(getattr(optimizer, "param_groups", [vars(optimizer)]), groups, strict=True):
+                group.update(options)
+
+
+def _options_of(optimizer: Any) -> list[dict[str, Any]]:
+    if not hasattr(optimizer, "param_groups"):
+        return [{"lr": optimizer.lr}]
+    # How torch computes an update may depend on the device of this start.
+    left_out = ("params", "param_names", "fused", "foreach", "capturable")
+    return [{key: value for key, value in group.items() if key not in left_out} for group in optimizer.param_groups]
+
+
+def tracked_model(thing: Any) -> TrackedModel | None:
+    """None unless `thing` has distributed parameters, or is an optimizer of such."""
+    thing = getattr(thing, "_orig_mod", thing)  # of torch.compile
+    for model, synchronizer in distributed_models():
+        if thing is model or any(thing is optimizer for optimizer in synchronizer.optimizers):
+            return TrackedModel(model, [synchronizer])
+    found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
+    return TrackedModel(thing, [synchronizer for _, synchronizer in found]) if found else None

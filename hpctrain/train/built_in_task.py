@@ -1,0 +1,179 @@
+"""`BuiltInTask`: a built-in loss on data from files, for a built-in model or that of `model.factory`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from hpctrain.collectives.group import Group
+from hpctrain.comm.rank_ranges import named
+from hpctrain.data.dataset import Dataset
+from hpctrain.data.loader import Loader
+from hpctrain.data.open import OpenedData
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import SettingsError
+from hpctrain.job.settings import Job, Parallel
+from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.layout.mesh import Mesh
+from hpctrain.optim.learning_rate import learning_rate
+from hpctrain.parallel.divisible import Blocks
+from hpctrain.parallel.parallelize import parallelize
+from hpctrain.parallel.plan import Plan
+from hpctrain.run.model_state import ModelState
+from hpctrain.run.run import Run
+from hpctrain.train.build_model import create_model, engine_builder
+from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.forecast.memory_check import agreed_room, size_check
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
+from hpctrain.train.job_data import JobData
+from hpctrain.train.job_task import TaskOnRank
+from hpctrain.url import is_url
+
+if TYPE_CHECKING:  # most jobs do not need this import
+    from hpctrain.costs.mesh_step import MeshStep
+
+
+class BuiltInTask:
+    """Implements `JobTask`."""
+
+    def __init__(self, job: Job, run: Run, staged: StagedCopies) -> None:
+        self._run, self._staged = run, staged
+        expect_delay = run.session.world.watchdog.recorder.expect_delay
+        self._retries = Retries(
+            job.data.retries, job.data.timeout_seconds, lambda: bool(run.stop_request), expect_delay
+        )
+
+    def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
+        """From the section `data`."""
+        source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws)
+        data = source.open(self._run.world, mesh, self._staged, self._retries)
+        _check_balance(job.parallel, data.train)
+        return data
+
+    def divide(self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
+        """The model, its parallel form, its engine, and the loaders."""
+        run, group, ranks = self._run, self._run.world, self._run.session.world.ranks
+
+        # This rank's part of the model, and its optimizer.
+        builder = engine_builder(job, data, group)
+        ranks.each(builder.use_device)
+        fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
+        model = ranks.each(lambda: create_model(job, data, fits))
+        cut = _TimedCut(job, data, model, group, run.checkpoint.state if run.checkpoint else {}, expected)
+        accumulate = num_accumulated(job.training, group.size, len(data.train))
+        stage, synchronizer = parallelize(
+            model,
+            group,
+            job.parallel,
+            job.training.model_copy(update={"accumulate": accumulate}),
+            job.comm,
+            seed=job.run.seed,
+            choose_cut=cut.choose,
+            optimizer_of=builder.optimizer_of,
+            read_gradients=False,
+            warn=run.note,
+        )
+        plan = synchronizer.plan
+        check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
+
+        # The engine, which computes its passes and the loss.
+        engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
+        ranks.each(lambda: engine.prepare_backward(plan.num_passes, plan.splits_backward))
+
+        # The loaders of this rank's samples.
+        data, is_remote = data.part(stage.domain), is_url(job.data.path) or is_url(job.data.test_path)
+        batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
+        loader = partial(
+            Loader,
+            batch_size=batch_size,
+            seed=job.run.seed,
+            shuffle=job.data.shuffle,
+            prefetch=job.data.prefetch,
+            num_parts=job.training.micro_batches if job.training.reproducible else 0,
+            defer_errors=is_remote,
+        )
+        model_state = ModelState(synchronizer)
+        return TaskOnRank(
+            synchronizer=synchronizer,
+            engine=engine,
+            data=data,
+            train_loader=_train_loader(loader, data.train, plan),
+            test_loader=partial(_test_loader, loader, data.test, plan),
+            learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=plan.num_replicas),
+            model_name=job.model.factory or job.model.kind,
+            numbers=f"{job.training.dtype}, {job.model.engine}",
+            model_state=model_state,
+            state={**model_state.layout(), **(cut.chunks.state() if cut.chunks else {})},
+            expected=cut.forecast,
+            notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [],
+            retries=self._retries if is_remote else None,
+        )
+
+
+@dataclass
+class _TimedCut:
+    """Times the blocks of a model, if the cut of a pipeline or the forecast of a step needs it.
+
+    Attributes:
+        before: see `cut_model`.
+        forecast: of a step; `choose` makes it, unless the choice of the strategy has.
+        chunks: the result of `choose`.
+    """
+
+    job: Job
+    data: OpenedData
+    model: Blocks
+    world: Group
+    before: Mapping[str, Any]
+    forecast: MeshStep | None
+    chunks: ModelInChunks | None = None
+
+    def choose(self, num_chunks: int) -> Sequence[range] | None:
+        """The `choose_cut` of `parallelize`. All ranks."""
+        job, model = self.job, self.model
+        cut = self.chunks = cut_model(job.training, job.parallel, model, self.world, self.before, self._time)
+        timings = cut.timings if cut else None
+        if not self.forecast and (timings or job.run.forecast):
+            from hpctrain.train.forecast.step_forecast import forecast_run
+
+            timings = timings or self._time()
+            self.forecast = forecast_run(job, self.data, self.world.size, model, timings, cut.chunks if cut else ())
+        return cut.chunks if cut else None
+
+    def _time(self) -> ModelTimings:
+        from hpctrain.train.forecast.step_forecast import time_model
+
+        return time_model(self.job, self.data, self.model, self.world)
+
+
+def _check_balance(settings: Parallel, samples: Dataset) -> None:
+    if settings.balance == "measured" and samples.held is not None:
+        raise SettingsError(
+            "parallel.balance=measured does not work here, because each rank must compute the samples that it "
+            "holds: use data.partition=batch, so that every rank can read every sample"
+        )
+
+
+def _train_loader(loader: Callable[..., Loader], samples: Dataset, plan: Plan) -> Loader:
+    """For the samples of this rank: none for a dedicated server."""
+    axis, num_readers = plan.axes["data"], plan.num_readers
+    if samples.held is not None and num_readers < axis.size:
+        raise SettingsError(
+            f"only {named(range(num_readers))} compute, but every rank would hold samples: use "
+            "data.partition=batch, with data whose samples can be read one by one"
+        )
+    if axis.rank < num_readers:
+        return loader(samples, rank=plan.part_of_batch(axis)[0], size=plan.num_replicas)
+    return loader(replace(samples, held=np.empty(0, np.int64)), rank=0, size=1)
+
+
+def _test_loader(loader: Callable[..., Loader], samples: Dataset | None, plan: Plan, readers: Group) -> Loader | None:
+    """For a group other than the data axis, only if a rank can read the samples of others."""
+    if samples is None or (samples.held is not None and readers is not plan.axes["data"]):
+        return None
+    rank, size = plan.part_of_batch(readers)
+    return loader(samples, rank=rank, size=size)

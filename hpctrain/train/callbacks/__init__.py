@@ -1,1 +1,0 @@
-"""Callbacks: each receives the same records of a run, and displays or stores them."""

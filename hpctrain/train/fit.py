@@ -1,0 +1,94 @@
+"""`hpctrain.fit`: runs the job of a task from Python."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
+from hpctrain.job.command_line import parse
+from hpctrain.launch.cores import set_threads
+from hpctrain.launch.environment import given_settings
+from hpctrain.launch.world import init, joined, joined_world
+from hpctrain.resilience.fatal import end_world_on_exceptions
+from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run_dir.continued_job import LoadedJob, load_continued
+from hpctrain.train.run import run_job, run_of
+from hpctrain.train.task import Task
+
+
+@dataclass(frozen=True)
+class FitResult:
+    """What a completed job leaves.
+
+    Attributes:
+        model: the trained one, which is still distributed: see `predict`, `state_dict` and `close`.
+        summary: the content of summary.json.
+        dir: the run directory.
+    """
+
+    model: Any
+    summary: dict[str, Any]
+    dir: Path
+
+
+def fit(task: Task, *settings: str) -> FitResult:
+    """Train a task with all ranks, as `python -m hpctrain.train` does.
+
+        hpctrain.fit(Rain(), "training.epochs=20", "run.dir=runs/rain", "run.resume=auto")
+
+    `settings`: as on that command line, so the first may be a job file; those in the environment variable
+    HPCTRAIN_SETTINGS take precedence. After a stop request it saves, and exits the script with code 75. Raises
+    subclasses of InputError for wrong input.
+    """
+    run_dir = None
+    try:
+        loaded = _load(task, settings)
+        world, job = joined_world(), loaded.job
+        if threads := job.run.threads or int(job.training.reproducible):
+            set_threads(threads)
+            world = replace(world, threads=threads)
+        run = run_of(job, world)
+        try:
+            trainer = run_job(run, loaded, task=task)
+        finally:
+            run_dir = run.session.run_dir
+    except HpctrainError:
+        comm = joined_world().comm
+        end_world_on_exceptions(comm, run_dir.rank_log(comm.rank) if run_dir else None)
+        raise
+    if run.summary["status"] == "preempted":
+        raise SystemExit(Preempted.exit_code)
+    return FitResult(trainer.engine.module, run.summary, run.dir)
+
+
+def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
+    """The job that rank 0 reads. All ranks."""
+    if not isinstance(task, Task):
+        advice = f"create one, {task.__name__}()" if isinstance(task, type) else "derive its class from hpctrain.Task"
+        raise ModelError(f"hpctrain.fit() needs a task, and got a {type(task).__name__}: {advice}")
+    if others := [setting for setting in settings if not isinstance(setting, str | Path)]:
+        raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
+    request, kind = parse([*map(str, settings), *given_settings()]), type(task)
+    script = Path(sys.argv[0]).stem
+    module = script if kind.__module__ == "__main__" and script.isidentifier() and script.isascii() else kind.__module__
+    name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
+    overrides = [f"task.factory={module}:{kind.__name__}", *name, *request.overrides]
+    if joined() is None:  # these settings only have an effect in the first call
+        comm = load_continued(request.job, overrides).job.comm
+        init(comm.tuning_file, device_path=comm.device_path, thread_level=comm.thread_level)
+    world = joined_world()
+
+    def load() -> LoadedJob:
+        loaded = load_continued(request.job, overrides, world.group.size, by_mpi=True)
+        check_installed(loaded.job.run.metrics_to)
+        if loaded.job.run.local_ranks or loaded.job.run.stage != "none":
+            raise SettingsError(
+                "run.local_ranks and run.stage only work with python -m hpctrain.train; start the ranks of a script "
+                "with mpirun, srun, or python -m hpctrain.local -n 4 script.py"
+            )
+        return loaded
+
+    return world.ranks.collect(lambda: None if world.group.rank else load())[0]  # type: ignore[return-value]

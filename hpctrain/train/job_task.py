@@ -1,0 +1,80 @@
+"""What the trainer needs of a task: `built_in_task.py` and `tasks/torch_user_task.py` implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence, Sized
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from hpctrain.collectives.group import Group
+from hpctrain.data.loader import Loader
+from hpctrain.data.sources.retries import Retries
+from hpctrain.layout.mesh import Mesh
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.model_state import ModelState
+from hpctrain.train.engines.engine import Engine
+from hpctrain.train.task import Callback
+
+if TYPE_CHECKING:
+    from hpctrain.costs.mesh_step import MeshStep
+    from hpctrain.job.settings import Job
+
+
+class TrainingData(Protocol):
+    """The data of a job; see `OpenedData`."""
+
+    @property
+    def train(self) -> Sized:
+        """The training set."""
+
+    @property
+    def summary(self) -> str:
+        """For the header."""
+
+    @property
+    def report(self) -> tuple[str, ...]:
+        """Notes for the user."""
+
+    @property
+    def preparation(self) -> Mapping[str, np.ndarray]:
+        """The content of preparation.npz; empty for none."""
+
+    @property
+    def fingerprint(self) -> Mapping[str, Any]:
+        """Of the training samples."""
+
+
+@dataclass(frozen=True)
+class TaskOnRank:
+    """This rank's part of a task. For the attributes see `Trainer`.
+
+    Attributes:
+        state: further entries of a checkpoint.
+    """
+
+    synchronizer: Synchronizer
+    engine: Engine
+    data: TrainingData
+    train_loader: Loader
+    test_loader: Callable[[Group], Loader | None]
+    learning_rate: Callable[[int, int], float]
+    model_name: str
+    numbers: str
+    model_state: ModelState | None = None
+    state: Mapping[str, Any] = field(default_factory=dict)
+    expected: MeshStep | None = None
+    notes: Sequence[str] = ()
+    retries: Retries | None = None
+    callbacks: Sequence[Callback] = ()
+
+
+class JobTask(Protocol):
+    """The data, model, loss and optimizer of a job. All ranks call each method, which raises InputError on all."""
+
+    def open_data(self, job: Job, mesh: Mesh) -> Any:
+        """The `TrainingData`. It is called again if `parallel.strategy=auto` chooses another mesh."""
+
+    def divide(self, job: Job, data: Any, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
+        """Create this rank's part. `expected`: the forecast of a step, if the choice of the strategy has made one."""

@@ -1,0 +1,114 @@
+"""`Task` and `Callback`: the classes from which users derive what a job learns, and what it does meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.errors import ModelError
+
+if TYPE_CHECKING:
+    import torch
+
+    from hpctrain.run.run import Run
+
+
+class Task:
+    """Your model, data and loss, for `task.factory` in a job file, or for `hpctrain.fit`: see docs/howto/task.md.
+
+    Define `model`, `datasets` and `loss`; all else is optional. Every rank makes a task, and calls these methods with
+    its own samples. A task with `state_dict()` and `load_state_dict()` is part of each checkpoint.
+    """
+
+    def model(self) -> torch.nn.Module:
+        """A new model, on the CPU. The random generators are seeded with `run.seed` before."""
+        raise self._missing("model(self)", "a torch module")
+
+    def datasets(self) -> tuple[Any, Any]:
+        """The torch Datasets for training and for validation, the same on all ranks; the second may be None."""
+        raise self._missing("datasets(self)", "(training, validation)")
+
+    def inputs(self, batch: Any) -> Any:
+        """What the model is called with: a tensor, a tuple of arguments, or a dict by their names.
+
+        Default: the first entry of a batch that is a tuple or a list.
+        """
+        if not isinstance(batch, tuple | list):
+            raise self._missing("inputs(self, batch)", f"the arguments of the model, from a {type(batch).__name__}")
+        return batch[0]
+
+    def loss(self, outputs: Any, batch: Any) -> torch.Tensor | Mapping[str, torch.Tensor]:
+        """A value for each sample, (n,), or a dict of such terms, which are added.
+
+        A term is the sum of its values over the global batch, divided by the sum of its `weights`.
+        """
+        raise self._missing("loss(self, outputs, batch)", "a value for each sample")
+
+    def step(self, model: torch.nn.Module, batch: Any) -> torch.Tensor | Mapping[str, torch.Tensor]:
+        """In place of `inputs` and `loss`, for a loss that calls the model itself. Not for `pipeline` and `domain`.
+
+        It may use autograd also in evaluations. `metrics` gets its result as the outputs.
+        """
+        return self.loss(model(self.inputs(batch)), batch)
+
+    def weights(self, batch: Any) -> torch.Tensor | Mapping[str, torch.Tensor]:
+        """How much each sample counts, (n,), such as its real tokens; or a dict for some terms and metrics. Default: 1.
+
+        Values are not multiplied by them.
+        """
+        return {}
+
+    def metrics(self, outputs: Any, batch: Any) -> Mapping[str, torch.Tensor]:
+        """Further values for each sample, by name, which are averaged like terms, and only reported."""
+        return {}
+
+    def derived_metrics(self, means: Mapping[str, float]) -> Mapping[str, float]:
+        """Figures that are computed from the means of the loss and the metrics, such as a root or a perplexity."""
+        return {}
+
+    def collate(self, samples: list[Any]) -> Any:
+        """The batch of these samples. Default: torch's `default_collate`."""
+        from torch.utils.data import default_collate
+
+        return default_collate(samples)
+
+    def optimizer(self, model: torch.nn.Module) -> Any:
+        """A torch optimizer, or a list of several. Default: None, for that of the section `optimizer`."""
+        return None
+
+    def schedule(self, optimizer: Any, total_steps: int) -> Any:
+        """A scheduler of torch, whose `step()` is called after each step. Default: None, for the section `schedule`."""
+        return None
+
+    def callbacks(self) -> Sequence[Callback]:
+        """They are called in this order."""
+        return ()
+
+    def _missing(self, method: str, result: str) -> ModelError:
+        return ModelError(f"the task {type(self).__name__} needs a method {method} that returns {result}")
+
+
+class Callback:
+    """Base class of what `Task.callbacks` returns; it does nothing.
+
+    All ranks call each method, between two steps, with the distributed model. So it may use `hpctrain.predict` and
+    `hpctrain.consensus`, as well as `run.log`, `run.save` and `run.stop`. A callback with `state_dict()` and
+    `load_state_dict()` is part of each checkpoint.
+    """
+
+    def on_start(self, run: Run, model: Any) -> None:
+        """Before the first step of each start, after a checkpoint has been loaded."""
+
+    def on_step(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
+        """After each step, with its means over the global batch: "loss", "learning_rate", and so on."""
+
+    def on_evaluate(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
+        """After each evaluation, with its means over the validation data: "test_loss", and so on."""
+
+    def on_end(self, run: Run, model: Any) -> None:
+        """After the last evaluation of a run that is complete."""
+
+
+def overrides(task: Task, method: str) -> bool:
+    """Whether the task defines this method itself."""
+    return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)

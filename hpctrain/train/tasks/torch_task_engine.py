@@ -1,0 +1,213 @@
+"""`TaskEngine`: the passes of a task's model, which is distributed as in a user's own loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any, cast
+from zlib import crc32
+
+import numpy as np
+import torch
+
+from hpctrain.comm.operation import Op
+from hpctrain.data.batch import Batch
+from hpctrain.nn.loss import Loss
+from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
+from hpctrain.parallel.pipeline.torch_passes import TorchPass
+from hpctrain.parallel.step import MetricSums
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.device import describe_device
+from hpctrain.run.stateful import seed_generator
+from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_task_data import TaskBatch
+from hpctrain.train.tasks.torch_task_draws import KeyedByLayer, SeededDraws
+from hpctrain.train.tasks.torch_terms import LossTerms
+
+
+class TaskEngine(LoopChunks):
+    """Implements `Engine`."""
+
+    def __init__(
+        self,
+        task: Task,
+        module: torch.nn.Module,
+        synchronizer: Synchronizer,
+        terms: LossTerms,
+        *,
+        seed: int,
+        prepare: Callable[[Any], Any],
+        has_own_schedule: bool,
+    ) -> None:
+        """`prepare`: moves a batch to the device. `has_own_schedule`: a scheduler sets the learning rates."""
+        layers, stage = synchronizer.layers, synchronizer.stage
+        self._has_step = overrides(task, "step")
+        whole = partial(task.step if self._has_step else call_with, module)
+        loss = Loss(lambda *_: (), terms.names)
+        if isinstance(layers, SplitSamples):
+            super().__init__(stage.model if stage else module, layers.chunks, loss, layers.part, stage)
+        else:
+            super().__init__(stage.model if stage else module, stage.chunks if stage else {0: whole}, loss, stage=stage)
+        self.module, self.optimizer = module, synchronizer.optimizers
+        self._current = SeededDraws(0, 0)
+        self._task, self._synchronizer, self._terms = task, synchronizer, terms
+        self._seed, self._prepare, self._has_own_schedule = seed, prepare, has_own_schedule
+        self._factors = [1.0] * len(terms.terms)
+        self._buffers = BufferSnapshot(self.model)
+        self._seeded: dict[int, SeededDraws] = {}  # by the id of the passes of this batch
+        self._prepared: dict[int, Batch] = {}  # the same, by that of its micro-batches
+
+    @property
+    def device(self) -> str:
+        """See `Engine`."""
+        return describe_device(self._torch_device)
+
+    @cached_property
+    def _draws(self) -> KeyedDraws | None:
+        return KeyedByLayer(self._stage.chunks, self._torch_device) if self._stage else None
+
+    def means(self, sums: MetricSums) -> dict[str, float]:
+        """Each with its weights."""
+        return self._terms.means(sums.metrics, sums.samples)
+
+    @contextmanager
+    def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
+        """The divisor of each term is known before the first backward pass."""
+        synchronizer, plan, stage = self._synchronizer, self._synchronizer.plan, self._stage
+        self._seeded, self._prepared = {}, {id(part): self._with_inputs(part) for part in micro_batches if len(part)}
+        if trains:
+            synchronizer.before_batch()
+            self._factors = self._factors_of([*self._prepared.values()], micro_batches[0].global_size)
+        if stage:
+            stage.check_modes()
+            kinds = {_kind(part.inputs) for part in self._prepared.values()}
+            plan.messages.begin(None if len(kinds) > 1 else max(kinds, default=0))
+        with (
+            synchronizer.batch() if trains else nullcontext(),
+            stage.batch(self.module, plan) if stage else nullcontext(),
+        ):
+            yield
+        if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
+            stage.repay()
+
+    def _factors_of(self, parts: Sequence[Batch], global_size: int) -> list[float]:
+        """The step divides by the samples of the global batch, so a term needs their number over its weight."""
+        plan, num_terms = self._synchronizer.plan, len(self._terms.terms)
+        if not self._terms.has_weights:
+            return [1.0] * num_terms
+        sums = np.zeros(num_terms + 1)
+        for part in parts:
+            sums += [len(part), *self._terms.weights(part.targets, len(part))[:num_terms]]
+        if plan.execution_mode.together:  # else the own samples stand for all; ranks of a replica count alike
+            plan.world.all_reduce(sums, Op.SUM)
+        return [sums[0] / weight if weight else 0.0 for weight in sums[1:].tolist()]
+
+    def _with_inputs(self, batch: Batch) -> Batch:
+        self._seed_generators(batch, 0)
+        data = self._prepare(batch.targets)
+        return replace(batch, inputs=data if self._has_step else self._task.inputs(data), targets=data)
+
+    def _seed_generators(self, batch: Batch, purpose: int) -> int:
+        """The same on all ranks of a replica, and in a continued run."""
+        seed = hash((self._seed, batch.epoch, int(batch.ids[0]), purpose)) % 2**62
+        for name in ("torch", "cuda") if self._torch_device.type == "cuda" else ("torch",):
+            seed_generator(name, seed)
+        return seed
+
+    def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
+        """With `Task.step`, its result is that of the pass."""
+        batch = self._prepared.get(id(batch)) or self._with_inputs(batch)
+        if self._stage:
+            return super().forward(batch, chunk, inputs)
+        self._current = SeededDraws(batch.epoch, self._seed_generators(batch, 1))
+        with torch.enable_grad() if self._has_step else nullcontext():
+            made = super().forward(batch, chunk, inputs)
+        self._seeded[id(made)] = self._current
+        return made
+
+    def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
+        for dropout in () if self._stage else self._dropouts:
+            dropout.follow(ids, self._current.next_key)
+
+    def _backward(
+        self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
+    ) -> torch.Tensor | None:
+        if not self._stage:
+            self._current = self._seeded[id(forward_pass)]
+        return super()._backward(forward_pass, gradient, run)
+
+    def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
+        """On the domain axis, each rank has the outputs of some of the samples."""
+        batch, outputs = cast(TaskBatch, forward_pass.batch), forward_pass.result
+        own = self._domain.samples(len(batch))
+        if own.start == own.stop:  # other ranks wait for this one in the backward pass
+            with plain():
+                forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
+            return [0.0] * len(self.metrics)
+        data = batch.targets if own == slice(0, len(batch)) else self._prepare(batch.of(own).targets)
+        self._seed_generators(batch, 2)
+        loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
+        forward_pass.result = loss
+        return loss.detach(), *others
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Afterwards each layer has its own mode again."""
+        with evaluation_mode(self.module), torch.no_grad():
+            yield
+
+    def keep_buffers(self) -> Callable[[], None]:
+        """For the buffers of this rank's modules."""
+        self._buffers.take()
+        return self._buffers.put_back
+
+    def zero_grad(self) -> None:
+        """Delete the gradients."""
+        for optimizer in self.optimizer:
+            optimizer.zero_grad()
+
+    def step(self, learning_rate: float) -> None:
+        """Of all optimizers."""
+        for optimizer in self.optimizer:
+            for group in () if self._has_own_schedule else optimizer.param_groups:
+                group["lr"] = learning_rate * group.get("lr_factor", 1.0)
+            optimizer.step()
+
+
+@contextmanager
+def evaluation_mode(module: torch.nn.Module) -> Iterator[None]:
+    """Context after which layers that were frozen by `eval()` still are."""
+    modes = [(layer, layer.training) for layer in module.modules()]
+    module.eval()
+    try:
+        yield
+    finally:
+        for layer, was_training in modes:
+            layer.training = was_training
+
+
+def upcast(outputs: Any) -> Any:
+    """Losses are computed in at least 32 bits."""
+    return each_tensor(outputs, lambda x: x.float() if x.is_floating_point() and x.itemsize == 2 else x)
+
+
+def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
+    """Tensors in tuples, lists and dicts, and objects with a method `to`, such as a batch of graphs."""
+    if in_float64:
+        batch = each_tensor(batch, lambda x: x.double() if x.is_floating_point() else x)
+    if device.type == "cpu":
+        return batch
+    if isinstance(batch, tuple | list | Mapping) or not hasattr(batch, "to"):
+        return each_tensor(batch, lambda x: x.to(device, non_blocking=True))
+    return batch.to(device)
+
+
+def _kind(inputs: Any) -> int:
+    return crc32(repr([(tensor.shape[1:], tensor.dtype) for tensor in tensors_in(inputs)]).encode())

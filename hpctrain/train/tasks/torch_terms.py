@@ -1,0 +1,111 @@
+"""`LossTerms`: the named values of a task's loss and metrics, as sums that add up over ranks and steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf, nan
+from typing import Any
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.train.task import Task, overrides
+
+_RESERVED = ("step", "epoch", "samples", "seconds", "learning_rate", "samples_per_second", "bytes_sent")
+_MAIN = "main_loss"  # a term that is called "loss", besides others
+
+
+class LossTerms:
+    """Each term and metric has two sums: of its values, and of its weights.
+
+    Attributes:
+        names: of the sums, "loss" first: what is differentiated, times the number of samples of the global batch.
+        terms: the names of those of the loss.
+        has_weights: whether the task defines any.
+    """
+
+    def __init__(self, task: Task, outputs: Any, batch: Any, num_samples: int) -> None:
+        """Finds the names from one batch; with `Task.step`, `outputs` are its result. Raises ModelError."""
+        self._task, self._has_step = task, overrides(task, "step")
+        self.has_weights = overrides(task, "weights")
+        terms, metrics = self._values(outputs, batch, num_samples)
+        self.terms, self._figures = [*terms], [*terms, *metrics]
+        for name in self._figures:
+            if name in _RESERVED or (name in metrics and name in ("loss", *terms)):
+                raise self._error(
+                    "metrics" if name in metrics else "loss", f'a value called "{name}": use another name'
+                )
+        self.names = ("loss", *(f"{name} {kind}" for name in self._figures for kind in ("sum", "weight")))
+        self.weights(batch, num_samples)
+
+    def _values(self, outputs: Any, batch: Any, num_samples: int) -> tuple[dict[str, Any], dict[str, Any]]:
+        method, loss = ("step", outputs) if self._has_step else ("loss", self._task.loss(outputs, batch))
+        terms = self._checked(method, loss if isinstance(loss, Mapping) else {"loss": loss}, num_samples)
+        if not terms:
+            raise self._error(method, "an empty dict: return at least one term")
+        with torch.no_grad():
+            metrics = self._task.metrics(outputs, batch)
+        if not isinstance(metrics, Mapping):
+            raise self._error("metrics", f'a {type(metrics).__name__}: return a dict, such as {{"accuracy": is_right}}')
+        return terms, self._checked("metrics", metrics, num_samples)
+
+    def _checked(self, method: str, named: Mapping[str, Any], num_samples: int) -> dict[str, Any]:
+        for name, values in named.items():
+            if not torch.is_tensor(values) or not values.dim() or not len(values) == values.numel() == num_samples:
+                found = f"a tensor of shape {tuple(values.shape)}" if torch.is_tensor(values) else f"{values!r:.40}"
+                is_mean = not getattr(values, "ndim", 0)
+                advice = 'e.g. with reduction="none"' if is_mean else "e.g. with values.flatten(1).mean(1), or .sum(1)"
+                raise self._error(
+                    method,
+                    f"{found}{f' as {name}' * (name != 'loss')} for {num_samples} samples: return one value for each "
+                    f"sample, of shape ({num_samples},), {advice}",
+                )
+        return {**named}
+
+    def weights(self, batch: Any, num_samples: int) -> list[float]:
+        """The sum of the weights of each term, and then of each metric. Raises ModelError for invalid ones."""
+        given = self._task.weights(batch)
+        is_named, sums = isinstance(given, Mapping), {}
+        named = given if isinstance(given, Mapping) else {"loss": given}
+        for name, weights in self._checked("weights", named, num_samples).items():
+            sums[name] = float(weights.sum(dtype=torch.float64))
+            if is_named and name not in self._figures:
+                raise self._error("weights", f'weights for "{name}", but there are only {", ".join(self._figures)}')
+            if not sums[name] < inf or bool((weights < 0).any()):
+                extremes = f"{float(weights.min()):.6g} to {float(weights.max()):.6g}"
+                raise self._error("weights", f"weights from {extremes}: return finite ones of at least 0")
+        return [sums.get(name if is_named else "loss", float(num_samples)) for name in self._figures]
+
+    def sums(self, outputs: Any, batch: Any, num_samples: int, factors: Sequence[float]) -> list[Any]:
+        """Those of a micro-batch, by `names`. `factors`: of the sum of each term, in the loss."""
+        terms, metrics = self._values(outputs, batch, num_samples)
+        if {*terms} != {*self.terms} or {*terms, *metrics} != {*self._figures}:
+            raise ModelError(
+                f"the task {type(self._task).__name__} has returned {', '.join([*terms, *metrics])}, and before "
+                f"{', '.join(self._figures)}: return the same names for every batch, in training and in evaluation"
+            )
+        totals = {name: _summed(values) for name, values in {**terms, **metrics}.items()}
+        loss = sum(totals[name] * factor for name, factor in zip(self.terms, factors, strict=True))
+        pairs = zip(self._figures, self.weights(batch, num_samples), strict=True)
+        return [loss, *(number for name, weight in pairs for number in (totals[name].detach(), weight))]
+
+    def means(self, sums: Mapping[str, float], num_samples: int) -> dict[str, float]:
+        """The loss, its terms if there are several, the metrics, and those derived from them."""
+        found = {}
+        for name in self._figures:
+            total, weight = sums[f"{name} sum"], sums[f"{name} weight"]
+            found[name] = total / weight if weight else 0.0 if num_samples and name in self.terms else nan
+        loss = sum(found[name] for name in self.terms)
+        if "loss" in found and len(self.terms) > 1:
+            found[_MAIN] = found["loss"]
+        means = {"loss": loss, **{name: mean for name, mean in found.items() if name != "loss"}}
+        return {**means, **{name: float(value) for name, value in self._task.derived_metrics(means).items()}}
+
+    def _error(self, method: str, found: str) -> ModelError:
+        return ModelError(f"{method}() of the task {type(self._task).__name__} returned {found}")
+
+
+def _summed(values: torch.Tensor) -> torch.Tensor:
+    if not values.is_floating_point():
+        return values.sum(dtype=torch.float64)
+    return values.sum(dtype=torch.float32) if values.itemsize < 4 else values.sum()
