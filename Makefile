@@ -39,7 +39,7 @@ IN_GPU_VENV := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" LD_LIBRARY_PATH="$(GPU_LIBR
 PACKAGE := setup.py MANIFEST.in pyproject.toml constraints.txt
 # These files are written when an installation is complete, so an interrupted one is repeated.
 TRAIN_READY := .venv/.ready-$(EXTRAS)
-TEST_READY := .venv/.ready-mpi,torch,report,data,live,dev
+TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-system test-gpu check format hooks bench tune bench-gpu clean

@@ -33,6 +33,8 @@ setup(
         "report": ["jinja2>=3", "matplotlib>=3.8.4"],
         "live": ["prometheus_client>=0.20", "tensorboardX>=2.6"],
         "mlflow": ["mlflow-skinny>=2.20"],
+        "wandb": ["wandb>=0.19"],
+        "pretrained": ["peft>=0.22", "pillow>=10", "pyarrow>=16", "torch>=2.10", "transformers>=5.27"],
         "dev": [
             "aiohttp",
             "array-api-strict",
@@ -52,6 +54,11 @@ setup(
             "scikit-learn",
             "setuptools>=77",
             "tensorboard",
+            "torch-geometric",  # this and the rest for examples and exports
+            "wandb",
+            "webdataset",
+            "xarray",
+            "zarr",
         ],
     },
     entry_points={"console_scripts": ["hpctrain = hpctrain.__main__:main"]},

@@ -8,7 +8,7 @@
 set -eu
 kind=$1
 venv=$PWD/.venv-$kind
-extras=torch,report,data,remote,live,mlflow,dev
+extras=torch,report,data,remote,live,mlflow,pretrained,dev
 rm -rf "$venv"
 
 on_conda_forge() {

@@ -75,6 +75,9 @@ HEAVY = {
     "tensorboardX",
     "tensorflow",
     "mlflow",
+    "wandb",
+    "transformers",
+    "peft",
     "prometheus_client",
 }
 
