@@ -16,6 +16,8 @@ from hpctrain.run.reporters.exports import check_installed
 from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.find_task import check_methods, task_factory
 
 
 def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
@@ -28,6 +30,8 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
         check_schedule(job.parallel, stages, micro_batches_of(job.parallel, stages))
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
+    if job.has_task:  # only the task knows its data
+        return
     shape = sample_shape(job.data, for_images=job.sees_images, predicts=job.predicts)
     check_sequences(job, shape)
     if not job.model.factory:
@@ -36,24 +40,27 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
 
 
 def check_packages(job: Job, on_gpus: bool) -> None:
-    """Check that this Python has the packages of the job, and the factory of its model, which is not called.
+    """Check that this Python has the packages of the job, and the factory of its model or task, which is not called.
 
     A module of the user may need a GPU when it is imported. So for a job `on_gpus` a failed import is not an error.
-    Raises EnvironmentProblem and ModelError.
+    Raises EnvironmentProblem, ModelError and SettingsError.
     """
     check_installed(job.run.metrics_to)
     if find_spec(job.model.engine) is None:
         import_library(job.model.engine)
-    if not job.model.factory:
+    setting, factory = ("task.factory", job.task.factory) if job.has_task else ("model.factory", job.model.factory)
+    if not factory:
         return
     try:
         with contextlib.redirect_stdout(sys.stderr):  # output of an imported module must not be on our standard output
-            check_factory(job.model)
+            if not job.has_task:
+                check_factory(job.model)
+            elif isinstance(task := task_factory(job.task), type) and issubclass(task, Task):
+                check_methods(task, job)
     except HpctrainError:
         raise
     except Exception as error:
         if not on_gpus:
             raise ModelError(
-                f'model.factory is "{job.model.factory}", but its module cannot be imported: '
-                f"{type(error).__name__}: {error}"
+                f'{setting} is "{factory}", but its module cannot be imported: {type(error).__name__}: {error}'
             ) from error

@@ -109,6 +109,7 @@ class Callback:
         """After the last evaluation of a run that is complete."""
 
 
-def overrides(task: Task, method: str) -> bool:
+def overrides(task: Task | type[Task], method: str) -> bool:
     """Whether the task defines this method itself."""
-    return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
+    found = getattr(task, method)
+    return getattr(found, "__func__", found) is not getattr(Task, method)

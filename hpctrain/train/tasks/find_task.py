@@ -1,4 +1,4 @@
-"""Creates the task that a job file names."""
+"""Creates the task that a job file names, and checks it against the other settings."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.models.factory import find_function
-from hpctrain.train.task import Task
+from hpctrain.train.task import Task, overrides
 
 
 def task_factory(settings: job.Task) -> Callable[..., Any]:
@@ -32,3 +32,22 @@ def create_task(settings: job.Task) -> Task:
             f'task.factory "{settings.factory}" returned a {type(task).__name__}: derive your class from hpctrain.Task'
         )
     return task
+
+
+def check_methods(task: Task | type[Task], settings: job.Job) -> None:
+    """Raise SettingsError for settings that the methods of the task would make ineffective, or cannot honour."""
+    name = (task if isinstance(task, type) else type(task)).__name__
+    for method, section in (("optimizer", settings.optimizer), ("schedule", settings.schedule)):
+        default = job.Optimizer() if method == "optimizer" else job.Schedule()
+        key = next((key for key, value in section if value != getattr(default, key)), "")
+        if key and overrides(task, method):
+            raise SettingsError(
+                f"{method}.{key} has no effect, because the task {name} defines {method}(): omit it, or pass the value "
+                "in task.options"
+            )
+    for axis in ("pipeline", "domain") if overrides(task, "step") else ():
+        if getattr(settings.parallel, axis) != 1:
+            raise SettingsError(
+                f"parallel.{axis} needs the model and the loss apart, but the task {name} defines step(): define "
+                f"inputs() and loss() instead, or use parallel.{axis}=1"
+            )

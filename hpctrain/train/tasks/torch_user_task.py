@@ -10,8 +10,8 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.data.order import num_batches
-from hpctrain.errors import DataError, ModelError, SettingsError
-from hpctrain.job.settings import Job, Optimizer, Schedule
+from hpctrain.errors import DataError, ModelError
+from hpctrain.job.settings import Job, Optimizer
 from hpctrain.layout.mesh import Mesh
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
@@ -28,7 +28,7 @@ from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.task import Callback, Task, overrides
-from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, evaluation_mode, on_device, upcast
 from hpctrain.train.tasks.torch_terms import LossTerms
@@ -45,7 +45,7 @@ class UserTask:
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._device = self._ranks.each(lambda: run.device)
         self._task = self._ranks.each(lambda: task or seeded(run.seed, partial(create_task, job.task)))
-        self._ranks.each(lambda: _check_methods(self._task, job))
+        self._ranks.each(lambda: check_methods(self._task, job))
 
     def open_data(self, job: Job, mesh: Mesh) -> TaskData:
         """They do not depend on the mesh."""
@@ -162,25 +162,6 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
     with standing_in(module), evaluation_mode(module), torch.set_grad_enabled(has_step):
         outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
         return LossTerms(task, upcast(outputs), example, 2)
-
-
-def _check_methods(task: Task, job: Job) -> None:
-    """Raise SettingsError for settings that the methods of the task would make ineffective, or cannot honour."""
-    name = type(task).__name__
-    for method, section in (("optimizer", job.optimizer), ("schedule", job.schedule)):
-        default = Optimizer() if method == "optimizer" else Schedule()
-        key = next((key for key, value in section if value != getattr(default, key)), "")
-        if key and overrides(task, method):
-            raise SettingsError(
-                f"{method}.{key} has no effect, because the task {name} defines {method}(): omit it, or pass the value "
-                "in task.options"
-            )
-    for axis in ("pipeline", "domain") if overrides(task, "step") else ():
-        if getattr(job.parallel, axis) != 1:
-            raise SettingsError(
-                f"parallel.{axis} needs the model and the loss apart, but the task {name} defines step(): define "
-                f"inputs() and loss() instead, or use parallel.{axis}=1"
-            )
 
 
 def _optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tuple[Any, float]:

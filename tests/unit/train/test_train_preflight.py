@@ -18,6 +18,10 @@ def _some_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     Path("houses.csv").write_text("rooms,price\n" + "3,200.5\n" * 9)
     Path("own_net.py").write_text("print('hello')\ndef build(width): raise AssertionError('not now')\n")
+    Path("own_task.py").write_text(
+        "import hpctrain\nclass Heat(hpctrain.Task):\n"
+        "    def __init__(self, width=1): raise AssertionError('not now')\n    def step(self, model, batch): ...\n"
+    )
     Path("wants_gpu.py").write_text("raise RuntimeError('no GPU here')\n")
 
 
@@ -47,6 +51,9 @@ def test_what_can_be_trained_passes(capsys: pytest.CaptureFixture) -> None:
     check_files(load_job(None, table("model.kind=mlp", "data.target=price")), 5)
     check_files(load_job(None, SERVERS), 2)
     check_packages(load_job(None, ["model.factory=own_net:build", "model.options={width = 3}"]), on_gpus=False)
+    task = load_job(None, ["task.factory=own_task:Heat", "parallel.tensor=3"])
+    check_files(task, 3)
+    check_packages(task, on_gpus=False)
     assert capsys.readouterr().out == ""  # which may be a script that is being written
 
 
@@ -57,6 +64,9 @@ def test_what_can_be_trained_passes(capsys: pytest.CaptureFixture) -> None:
         (("model.factory=own_net:bild",), 'did you mean "build"?'),
         (("model.factory=own_net:build", "model.options={depth = 3}"), "takes (width)"),
         (("model.factory=wants_gpu:build",), "cannot be imported: RuntimeError: no GPU here"),
+        (("task.factory=wants_gpu:build",), 'task.factory is "wants_gpu:build", but its module cannot be imported'),
+        (("task.factory=own_task:Heat", "task.options={depth = 3}"), "takes (width=1)"),
+        (("task.factory=own_task:Heat", "parallel.pipeline=2"), "the task Heat defines step()"),
     ],
 )
 def test_factories_that_cannot_be_called(settings: tuple[str, ...], message: str) -> None:
