@@ -12,6 +12,7 @@ import hpctrain
 from benchmarks.harness.peak_memory import high_water, reset_high_water, warm_up
 from benchmarks.harness.pss import mappings, total
 from benchmarks.harness.samples import Sample, append_samples
+from hpctrain.arrays.freed_memory import returning_freed_memory
 
 STEPS = 3  # the first makes the optimizer's state
 
@@ -33,6 +34,7 @@ def main() -> None:
         append_samples(asked.out, samples)
 
 
+@returning_freed_memory()  # or `distribute` would make the C library keep what is freed, for faster steps
 def measure(precision: str, shard: str) -> dict[str, float]:
     """Bytes of this rank that training added. All ranks."""
     comm = MPI.COMM_WORLD
