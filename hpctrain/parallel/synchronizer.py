@@ -19,9 +19,9 @@ from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
-from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
@@ -451,7 +451,9 @@ class Synchronizer:
             self.loop_state.begin_step(number)
         try:
             self._trainable.before_step(number, gradients)
-        except HpctrainError:
+        except HpctrainError as error:
+            if self.meetings:
+                self.meetings.refuse(str(error))  # other stages may find nothing wrong with their parameters
             self._end_step(number)
             raise
 

@@ -121,6 +121,7 @@ class SplitSamples:
         self._may_call = False
         self._hook: Any = None
         self._kept = KeptActivations(())
+        self._hooked = model  # in stages too: a chunk calls the modules around its blocks
 
     def __deepcopy__(self, memo: object) -> SplitSamples:
         """Itself: a copy of the module, for example with averaged weights, refuses the same calls."""
@@ -158,7 +159,7 @@ class SplitSamples:
                 return forward()
             with hiding_rows(self._kept):
                 shown = self.layers.shown if self.layers else ShownTensors()
-                return compute_hooked(self.model, self._groups, mode, forward, shown)
+                return compute_hooked(self._hooked, self._groups, mode, forward, shown)
 
     def check_cut(self, chunks: Mapping[int, range], names: Sequence[str]) -> None:
         """Raise ModelError if one of these `chunks`, ranges of the blocks with these `names`, cannot find its rows."""
@@ -178,6 +179,7 @@ class SplitSamples:
             chunk = stage.chunks[number]
             computing[number] = partial(self._compute_chunk, chunk, dim, is_first=is_first, is_last=is_last)
         self.model, self.chunks = stage.model, computing
+        self._hooked = getattr(chunk, "module", stage.model)
 
     def _compute_chunk(self, chunk: Any, dim: int | None, x: Any, *, is_first: bool, is_last: bool) -> Any:
         """From whole samples, or from the result of the previous chunk, which has its rows in `dim`."""

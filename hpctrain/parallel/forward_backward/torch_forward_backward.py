@@ -127,7 +127,7 @@ def _compute(
     plan.messages.begin(kind)
     failure: Exception | None = None
     try:
-        with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan) if stage else nullcontext():
+        with user_loss.calling(loss_fn, checks=is_loss), stage.batch(model, plan, loss_fn) if stage else nullcontext():
             if trains:
                 step.compute_gradients(synchronizer)
             else:

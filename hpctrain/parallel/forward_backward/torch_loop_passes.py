@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -44,7 +44,14 @@ class LoopChunks(TorchChunks):
         ids = torch.from_numpy(batch.ids).to(self._torch_device)
         made, draws = self._draws.forward(chunk, batch.epoch, ids, of_inputs, inputs if chunk else batch.inputs)
         made.draws = draws
+        self._draws.check_samples(chunk, draws, partial(self._with_one_more, batch, chunk, inputs))
         return made
+
+    def _with_one_more(self, batch: Batch, chunk: int, inputs: torch.Tensor | None) -> None:
+        """A pass in which the first sample is there twice."""
+        order = [0, *range(len(batch))]
+        given, inputs = each_tensor((batch.inputs, inputs), lambda x: x[order] if x.dim() else x)
+        super().forward(replace(batch, inputs=given, ids=batch.ids[order]), chunk, inputs)
 
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         """`KeyedDraws` does this."""
@@ -64,13 +71,17 @@ class LoopChunks(TorchChunks):
         draws = forward_pass.draws
         return self._draws.repeating(draws) if self._draws and draws and draws.keys else nullcontext()
 
+    def _in_loss(self) -> AbstractContextManager[object]:
+        return self._stage.kept.in_loss() if self._stage and self._stage.kept else nullcontext()
+
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """The zeros of a placeholder are no samples, so the loss function must not see them.
 
         It gets empty tensors: then the backward pass needs the same weights and layers as on the other ranks.
         """
         if not forward_pass.batch.is_placeholder:
-            return super().loss(forward_pass)
+            with self._in_loss():
+                return super().loss(forward_pass)
         outputs, loss = forward_pass.result, None
         with suppress(Exception):  # functions need not support empty tensors
             (loss,) = self.loss_fn(*each_tensor((outputs, forward_pass.batch.targets), _without_samples))

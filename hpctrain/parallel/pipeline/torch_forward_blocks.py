@@ -294,11 +294,11 @@ class _SingleLayers:
                 break
         self._restore()
 
-    def _compute(self, number: int, like: _WholePass, x: Any) -> Any:
+    def _chunk(self, number: int, like: _WholePass) -> ForwardChunk:
         chunk, inputs = ForwardChunk(self._layers, range(number, number + 1)), like.given[self._path][0]
         chunk.inputs = inputs
         _set_mode(self._module, inputs, training=like.training)
-        return chunk.compute(x)
+        return chunk
 
     @torch.no_grad()
     def _is_right(self, number: int, like: _WholePass, kept: set[torch.Tensor]) -> bool:
@@ -307,20 +307,21 @@ class _SingleLayers:
         _take_numbers(self._module, kept, self._nothing)
         try:
             with tolerating_errors():
-                return are_alike(self._compute(number, like, each_tensor(x, torch.clone)), expected)
+                return are_alike(self._chunk(number, like).compute(each_tensor(x, torch.clone)), expected)
             return False
         finally:
             self._restore()
 
     @torch.enable_grad()
     def _check_gradient(self, like: _WholePass) -> None:
-        """Raise ModelError if the second layer returns none to the first, as in reentrant checkpoints of all layers."""
+        """Raise ModelError if the second layer loses that of the first, as in reentrant checkpoints of all layers."""
         with tolerating_errors():
             x = like.given[self._path][1].clone().requires_grad_()
-            if not _used_for(self._compute(1, like, x), [x]):
+            chunk = self._chunk(1, like)
+            if not _used_for(chunk.compute(x), [x]) and not chunk.may_detach:
                 raise ModelError(
                     f'layer 1 of "{self._path}" returns no gradient to the previous one, which would not be trained: '
-                    "look for detach(), and use torch.utils.checkpoint with use_reentrant=False"
+                    "use torch.utils.checkpoint with use_reentrant=False"
                 )
         self._restore()
 
@@ -336,7 +337,7 @@ class _SingleLayers:
             for its in frozen:
                 its.requires_grad_()
             with tolerating_errors():
-                return _used_for(self._compute(number, like, x), others)
+                return _used_for(self._chunk(number, like).compute(x), others)
             return set()
         finally:
             for its in frozen:

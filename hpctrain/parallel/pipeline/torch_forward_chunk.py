@@ -74,6 +74,11 @@ class ForwardChunk(ModuleChunk):
         layers: list[Any] = [*self._layers.around[-1]._modules.values()]
         return {number: layers[number] for number in self._numbers}
 
+    def earlier_blocks(self) -> Sequence[torch.nn.Module]:
+        """The layers before them."""
+        layers: list[Any] = [*self._layers.around[-1]._modules.values()]
+        return layers[: self._numbers.start]
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """They are "not a number", which integers cannot be."""
         for tensor in tensors_in([args, kwargs]):
@@ -140,6 +145,8 @@ class ForwardChunk(ModuleChunk):
         if self._has_begun:
             return layer(*args, **kwargs)
         self.__dict__["_has_begun"] = True
+        if x.requires_grad and not torch._C._is_fwd_grad_enabled():  # in a reentrant checkpoint, which does not know x
+            self.__dict__["may_detach"] = False
         given = [*args, *kwargs.values()]
         first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
         given[first] = x

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from traceback import walk_stack
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch.nn.modules.dropout import _DropoutNd
@@ -29,8 +29,11 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.torch_same_samples import random_state
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
+from hpctrain.parallel.parts.torch_user_hooks import without_hooks
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
+from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.tracing.torch_snapshot import unchanged
 
 T = TypeVar("T")
 Key = tuple[int, ...]
@@ -121,6 +124,8 @@ class KeyedDraws:
             for chunk, own in blocks.items()
         }
         self._needs_mode: dict[tuple[int, bool], bool] = {}  # by chunk and by whether it trains, after the first pass
+        self._checked: set[tuple[int, bool, int]] = set()  # the same, and the number of draws
+        self._first_lengths = {len(weight) for weight in module.parameters() if weight.dim()}
 
     def forward(
         self, chunk: int, key: int, ids: torch.Tensor, compute: Callable[[Any], T], inputs: Any
@@ -141,11 +146,7 @@ class KeyedDraws:
             del result
             result, is_keyed = self._attempt(chunk, draws, compute, spare)
         if not is_keyed:
-            cause = draws.unkeyed or "a layer uses random numbers that are not keyed by sample"
-            raise ModelError(
-                f"{cause}, so a pipeline would not give the same result on every mesh: draw them for a tensor with the "
-                "samples on the first axis, or set the dropout of this layer to 0"
-            )
+            _refuse(draws)
         if self._only_in_blocks and any(block == _OUTSIDE for _, block, _ in draws.keys):
             raise ModelError(
                 f"forward() of the {type(self._module).__name__} draws random numbers outside of the blocks of "
@@ -153,6 +154,28 @@ class KeyedDraws:
             )
         self.has_drawn = self.has_drawn or bool(draws.keys)
         return result, draws
+
+    def check_samples(self, chunk: int, draws: PassDraws, with_one_more: Callable[[], object]) -> None:
+        """Raise ModelError if a first axis only happened to be as long as the micro-batch, as that of a weight.
+
+        `with_one_more` makes the pass with a further sample, once for each kind of pass, without the user's hooks.
+        """
+        kind = chunk, self._module.training, len(draws.keys)
+        if not draws.keys or kind in self._checked or not (draws.in_mode or len(draws.ids) in self._first_lengths):
+            return
+        self._checked.add(kind)
+        trial = self.draws_type(draws.key, torch.cat([draws.ids[:1], draws.ids]), in_mode=True)
+        with (
+            unchanged(self._module),
+            without_hooks(self._module.modules()),
+            trial_passes(),
+            torch.no_grad(),
+            tolerating_errors(),  # the module may need its hooks, or this number of samples
+            suppress(ModelError),
+        ):
+            self._attempt(chunk, trial, lambda _: with_one_more(), None)
+        if trial.unkeyed:
+            _refuse(trial)
 
     def _attempt(self, chunk: int, draws: PassDraws, compute: Callable[[Any], T], inputs: Any) -> tuple[T, bool]:
         """Also returns whether all draws were keyed. Generators are as before."""
@@ -181,6 +204,14 @@ class KeyedDraws:
     def _follow(self, draws: PassDraws | None) -> None:
         for dropout in self._dropouts:
             dropout.follow(*((draws.ids, draws.next_key) if draws else (None, None)))
+
+
+def _refuse(draws: PassDraws) -> NoReturn:
+    cause = draws.unkeyed or "a layer uses random numbers that are not keyed by sample"
+    raise ModelError(
+        f"{cause}, so a pipeline would not give the same result on every mesh: draw them for a tensor with the "
+        "samples on the first axis, or set the dropout of this layer to 0"
+    )
 
 
 def _versions(inputs: Any) -> list[int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from traceback import walk_stack
 from typing import Any
@@ -19,6 +19,7 @@ from torch.utils import checkpoint
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.parts.torch_part import TensorPart, name_of
+from hpctrain.parallel.parts.torch_user_hooks import HookedCall
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with
@@ -76,6 +77,10 @@ class ListedChunk(ModuleChunk):
         blocks = listed_blocks(self.module)
         return {number: blocks[number] for number in self._numbers}
 
+    def earlier_blocks(self) -> Sequence[torch.nn.Module]:
+        """Of the listed ones."""
+        return listed_blocks(self.module)[: self._numbers.start]
+
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Only skipped blocks may use the result."""
         absent = next(tensor for tensor in tensors_in([args, kwargs]) if isinstance(tensor, OfOtherStage))
@@ -93,7 +98,7 @@ class ListedChunk(ModuleChunk):
                 raise ChunkEnded(result)
             return result
 
-        with _with_attribute([module], "forward", lambda _: forward):
+        with _as_forward(module, forward):
             return self.call_module((inputs,))
 
     def _check_ignored(self) -> None:
@@ -178,6 +183,15 @@ class _BlockCalls:
             f"forward() has not called block {self.number} of pipeline_blocks() in its turn, unlike in earlier passes: "
             "a pipeline needs the same blocks in each pass, so let a block return its input instead of leaving it out"
         )
+
+
+def _as_forward(module: torch.nn.Module, forward: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Wrappers of `forward` that take this rank's part from what hooks have seen must stay."""
+    owner: object = module
+    name = "forward"
+    while isinstance(call := getattr(vars(owner).get(name), "_call", None), HookedCall):
+        owner, name = call, "_inner_forward"
+    return _with_attribute([owner], name, lambda _: forward)
 
 
 @contextmanager

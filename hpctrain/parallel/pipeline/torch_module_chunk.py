@@ -14,8 +14,9 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
+from hpctrain.nn.torch_autograd import eager
 from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, stage_of
+from hpctrain.parallel.pipeline.torch_other_stages import computing_with, stage_of
 from hpctrain.tracing.torch_pytree import call_with
 
 _IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)
@@ -39,11 +40,13 @@ class ModuleChunk(torch.nn.Module):
         module: the user's, without a wrapper of `torch.compile`.
         called: the same, or that wrapper.
         inputs: of the module in the next pass; see `torch_pytree.call_with`.
+        may_detach: whether a missing gradient of its input is that of one process too.
     """
 
     module: torch.nn.Module
     called: torch.nn.Module
     inputs: Any = None
+    may_detach = True
 
     def __init__(self, module: torch.nn.Module, containers: Sequence[torch.nn.Module]) -> None:
         """`containers`: the submodules that have blocks in them."""
@@ -85,6 +88,10 @@ class ModuleChunk(torch.nn.Module):
 
     def own_blocks(self) -> Mapping[int, torch.nn.Module]:
         """Those that this chunk computes, by their numbers in the whole module."""
+        raise NotImplementedError
+
+    def earlier_blocks(self) -> Sequence[torch.nn.Module]:
+        """Those of the chunks before it."""
         raise NotImplementedError
 
     def with_other_stages(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -165,15 +172,21 @@ def trial_passes() -> Iterator[None]:
         _IS_CHECKING.reset(token)
 
 
+def is_trial() -> bool:
+    """Whether this is such a context."""
+    return _IS_CHECKING.get()
+
+
 def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
     """The module inside a wrapper of `torch.compile`; any other module itself."""
     inner = module._modules.get("_orig_mod")
     return module if inner is None else inner
 
 
+@eager
 def refuse_call(module: torch.nn.Module, _: Any) -> None:
     """A pre-hook for a module in stages. A deep copy gathers its weights for a call without gradients."""
-    if _IS_CALLED_BY_CHUNK.get() or not any(isinstance(p, OfOtherStage) for p in module.parameters()):
+    if _IS_CALLED_BY_CHUNK.get():
         return
     stage = stage_of(module)
     if stage and stage.is_copy(module) and not torch.is_grad_enabled():

@@ -89,6 +89,29 @@ class _Take(torch.autograd.Function):
         return gradient
 
 
+_MISSING = -3
+"""As an integer, the first element of a gradient that stands for None: a NaN that no computation makes.
+
+Zeros would count as a gradient, with which optimizers still change weights."""
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def _first_bits(gradient: torch.Tensor) -> torch.Tensor:
+    real = torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient
+    return real[(0,) * real.dim()].view(_INTEGERS[real.itemsize])
+
+
+def _missing_like(inputs: torch.Tensor) -> torch.Tensor:
+    gradient = torch.zeros_like(inputs)
+    if gradient.numel():
+        _first_bits(gradient).fill_(_MISSING)
+    return gradient
+
+
+def _is_missing(gradient: torch.Tensor) -> bool:
+    return gradient.numel() > 0 and int(_first_bits(gradient)) == _MISSING
+
+
 class TorchChunks:
     """Implements `Chunks`.
 
@@ -200,8 +223,7 @@ class TorchChunks:
     ) -> torch.Tensor | None:
         """Blocks that compute their activations again drop the same elements, whatever passes came in between.
 
-        Raises ModelError if the previous chunks would get no gradient, because the optimizer would still change their
-        weights.
+        In a job, raises ModelError if the previous chunks would get no gradient.
         """
         self._key_dropout(forward_pass.batch, forward_pass.ids)
         if not isinstance(gradient, torch.Tensor):
@@ -211,15 +233,17 @@ class TorchChunks:
                     "from the result of a comparison, argmax() or detach()"
                 )
             run(forward_pass.result * gradient)
-        elif forward_pass.result.requires_grad:  # the first chunk may have no weights
+        elif forward_pass.result.requires_grad and not (self._stage and _is_missing(gradient)):
             run(_BeginWith.apply(forward_pass.result, gradient))  # type: ignore[no-untyped-call]
         inputs = forward_pass.inputs
         if inputs is None:
             return None
         if inputs.requires_grad and inputs.grad is None and self._trains_before(forward_pass.chunk):
+            if self._stage and self._stage.chunks[forward_pass.chunk].may_detach:
+                return _missing_like(inputs)
             raise ModelError(
                 "a part of the model returns no gradient to the previous one, which would not be trained: look for "
-                "detach(), or use parallel.pipeline=1"
+                "detach() and for checkpoints with use_reentrant=True, or use parallel.pipeline=1"
             )
         return torch.zeros_like(inputs) if inputs.grad is None else inputs.grad  # tokens have no gradient
 

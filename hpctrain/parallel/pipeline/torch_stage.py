@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
 from traceback import walk_stack
@@ -19,11 +19,12 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.parts.torch_part import TensorPart, plain
-from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
+from hpctrain.parallel.pipeline.torch_earlier_activations import EarlierActivations
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, refuse_call, uncompiled
+from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, is_trial, refuse_call, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, take_back
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
@@ -42,10 +43,12 @@ class LoopStage:
         chunks: functions that compute each chunk, by its number in the whole model.
         weight_gradients: computes those of its layers.
         needs_inputs: whether each chunk needs the inputs of the whole model in each pass; see `begin`.
+        kept: on the last stage, what earlier layers would keep for the loss.
     """
 
     _loans: Loans | None = None
     _meetings: Meetings | None = None
+    kept: EarlierActivations | None = None
 
     def __init__(
         self, module: torch.nn.Module, stage: Stage, earlier: Mapping[int, Sequence[torch.Tensor]], *, in_halves: bool
@@ -62,7 +65,9 @@ class LoopStage:
     def connect(self, plan: Plan, meetings: Meetings, *, was_whole: bool) -> None:
         """Set the other ranks. `was_whole`: whether all weights had memory before `distribute`."""
         self._world, self._stages, self._meetings = plan.world, plan.axes["pipeline"], meetings
-        self._was_whole = was_whole
+        self._was_whole, self._last = was_whole, plan.placement.num_chunks - 1
+        if self._last in self.chunks:
+            self.kept = EarlierActivations(self.module, self.chunks[self._last], meetings.refuse)
         for tensor in chain(self.module.parameters(), self.module.buffers()):
             if isinstance(tensor, OfOtherStage):
                 tensor.stage = ref(self)
@@ -88,7 +93,7 @@ class LoopStage:
         refuse_statistics(self._norms)
 
     @contextmanager
-    def batch(self, called: torch.nn.Module, plan: Plan) -> Iterator[None]:
+    def batch(self, called: torch.nn.Module, plan: Plan, loss_fn: Any) -> Iterator[None]:
         """Context for the passes of all micro-batches. `called`: the module, or a compiled version. All ranks."""
         for chunk in self.chunks.values():
             chunk.begin_batch(called)
@@ -97,6 +102,8 @@ class LoopStage:
             self.weight_gradients.borrowed = self._loans.borrowed
         assert self._meetings
         with self._meetings.silent(), self._loans.step():
+            if self.kept:
+                self.kept.expect(loss_fn)
             yield
 
     def explained(self, error: Exception) -> Exception:
@@ -129,6 +136,8 @@ class LoopStage:
     def begin(self, chunk: int, inputs: Any) -> None:
         """Set the inputs of the whole module for the next pass of a chunk."""
         self.chunks[chunk].begin_pass(inputs)
+        if self.kept and chunk == self._last and not is_trial():
+            self.kept.call_hooks()
 
     def trains_before(self, chunk: int) -> bool:
         """Whether earlier chunks need the gradient of the input of this one."""
@@ -169,15 +178,19 @@ class LoopStage:
         """Whether a module with weights of other stages is a deep copy that ranks can still gather."""
         return self._meetings is not None and module is not uncompiled(self.module)
 
-    def whole_copy(
-        self, copy: torch.nn.Module, action: str, *, rank0_only: bool | None
-    ) -> AbstractContextManager[bool]:
+    @contextmanager
+    def whole_copy(self, copy: torch.nn.Module, action: str, *, rank0_only: bool | None) -> Iterator[None]:
         """Like `whole`, for a deep copy. All ranks come for this `action`."""
         assert self._meetings
         self._meetings.require(action)
         if rank0_only is None:
             rank0_only = not self.fits_everywhere()
-        return self._gathered(copy, is_wanted=not (rank0_only and self._world.rank))
+        is_wanted, hooks = not (rank0_only and self._world.rank), copy._forward_pre_hooks
+        with self._gathered(copy, is_wanted=is_wanted), ExitStack() as stack:
+            for key in [key for key, hook in hooks.items() if hook is refuse_call and is_wanted]:
+                del hooks[key]
+                stack.callback(copy.register_forward_pre_hook, refuse_call, prepend=True)
+            yield
 
     @contextmanager
     def _gathered(self, module: torch.nn.Module, *, is_wanted: bool) -> Iterator[bool]:

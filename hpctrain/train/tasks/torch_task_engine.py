@@ -91,7 +91,7 @@ class TaskEngine(LoopChunks):
             plan.messages.begin(None if len(kinds) > 1 else max(kinds, default=0))
         with (
             synchronizer.batch() if trains else nullcontext(),
-            stage.batch(self.module, plan) if stage else nullcontext(),
+            stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),
         ):
             yield
         if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
@@ -153,7 +153,8 @@ class TaskEngine(LoopChunks):
             return [0.0] * len(self.metrics)
         data = batch.targets if own == slice(0, len(batch)) else self._prepare(batch.of(own).targets)
         self._seed_generators(batch, 2)
-        loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
+        with self._in_loss():
+            loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
         forward_pass.result = loss
         return loss.detach(), *others
 

@@ -52,7 +52,8 @@ class Cell:
 
 
 def cells_of(habits: Iterable[Habit]) -> list[Cell]:
-    return [Cell(*values) for values in product(habits, MESHES.values(), WIDTHS, NODES)]
+    cells = (Cell(*values) for values in product(habits, MESHES.values(), WIDTHS, NODES))
+    return [cell for cell in cells if not cell.mesh.has_one_cell or (cell.width, cell.nodes) == ("tiny", "two_nodes")]
 
 
 class Result(NamedTuple):

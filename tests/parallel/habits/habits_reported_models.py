@@ -136,7 +136,7 @@ def stop_gradient(width):
     return model
 
 
-@habit(model=stop_gradient, optimizer=adamw, works=lambda mesh: not mesh.has("pipeline"))
+@habit(model=stop_gradient, optimizer=adamw, works=everywhere)
 def no_gradient_for_earlier_layers(model, optimizer, loop):
     """A block that detaches its input.
 

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 import hpctrain
 from habits.habit import habit
 from habits.meshes import everywhere, without_domain
-from habits.networks import FEATURES, TOKENS, Net, cross_entropy, sequential, squares, tokens
+from habits.networks import FEATURES, TOKENS, Block, Gain, Net, adamw, cross_entropy, sequential, squares, tokens
 from hpctrain import column, row
 
 
@@ -275,3 +275,72 @@ def save_and_load_an_average(model, optimizer, loop):
     with torch.inference_mode():
         loop.note(resumed(loop.batch()[0]), "outputs")
     resumed.update_parameters(model)
+
+
+@habit(model=Listed, works=everywhere)
+@habit("hooks_around_sequential", model=sequential, works=everywhere)
+@habit("hooks_around_forward", works=everywhere)
+def hooks_around_blocks(model, optimizer, loop):
+    """Hooks of the model and of a container of its blocks, which mix the positions of a sample."""
+    for module in (model, getattr(model, "blocks", model)):
+        module.register_forward_pre_hook(lambda _, inputs: inputs[0] - inputs[0].mean(1, keepdim=True) / 2)
+        module.register_forward_hook(lambda _, __, outputs: outputs.cumsum(1))
+    loop.train()
+
+
+@habit()
+@habit("sum_of_hooked_sequential", model=sequential)
+def sum_of_hooked_activations(model, optimizer, loop):
+    """`loss_fn` adds up whatever a hook on the first block has collected."""
+    kept = []
+    first = model.first if hasattr(model, "first") else model.blocks[0]
+    first.up.register_forward_hook(lambda _, __, outputs: kept.append(outputs.square().mean((1, 2))))
+
+    def loss_fn(outputs, targets):
+        loss = squares(outputs, targets) + sum(term.sum() for term in kept)
+        kept.clear()
+        return loss
+
+    loop.train(2, loss_fn)
+
+
+class WithPenalty(Block):
+    penalty = None
+
+    def forward(self, x):
+        x = super().forward(x)
+        self.penalty = x.square().mean((1, 2))
+        return x
+
+
+@habit(model=partial(Net, block=WithPenalty))
+def penalties_of_blocks(model, optimizer, loop):
+    """`loss_fn` adds up the penalties that blocks have set as attributes, as for a mixture of experts."""
+
+    def loss_fn(outputs, targets):
+        penalties = (block.penalty for block in model.blocks[:2] if block.penalty is not None)
+        return squares(outputs, targets) + sum(penalty.sum() for penalty in penalties)
+
+    loop.train(2, loss_fn)
+
+
+class DetachesAtTimes(Gain):
+    detaches = False
+
+    def forward(self, x):
+        return super().forward(x.detach() if self.detaches else x)
+
+
+def with_detaching_end(width):
+    model = Net(width)
+    model.blocks[3] = DetachesAtTimes(width)
+    return model
+
+
+@habit(model=with_detaching_end, optimizer=adamw, works=everywhere)
+def detach_in_some_steps(model, optimizer, loop):
+    """The last block detaches its input in some steps, in which earlier layers have no gradient."""
+    for detaches in (True, False, True):
+        model.blocks[3].detaches = detaches
+        loop.train(1)
+        loop.note([p.grad is None for p in model.parameters()], "without gradient")

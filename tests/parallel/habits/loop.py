@@ -171,6 +171,8 @@ class MeshLoop(Loop):
         settings = {**self._mesh.settings, **self.habit.settings}
         if not self._mesh.has("pipeline"):
             settings.pop("micro_batches", None)
+        else:
+            settings["micro_batches"] = max(settings["micro_batches"], settings["pipeline"])
         if self._mesh.has("tensor"):
             settings["placements"] = self.habit.placements
         if self._mesh.has("tensor", "pipeline", "domain"):

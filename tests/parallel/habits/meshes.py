@@ -10,9 +10,12 @@ from hpctrain.job.settings import Parallel
 
 @dataclass(frozen=True, eq=False)
 class Mesh:
+    """With `has_one_cell`, a habit only runs at the tiny width on two nodes."""
+
     name: str
     ranks: int
     settings: dict[str, Any]
+    has_one_cell: bool = False
 
     def has(self, *axes: str) -> bool:
         """Whether it has any of these axes."""
@@ -49,6 +52,7 @@ MESHES = {
         Mesh("tensor+domain", 4, _TENSOR | _DOMAIN),
         Mesh("tensor+zero_bubble", 4, _TENSOR | _STAGES | {"schedule": "zero_bubble"}),
         Mesh("domain+1f1b", 4, _DOMAIN | _STAGES),
+        Mesh("four_stages", 4, {"pipeline": 4, "micro_batches": 4}, has_one_cell=True),
     )
 }
 

@@ -3,7 +3,7 @@
 A mesh in the record refuses the habit on two nodes, at both widths. On one node, where ranks share their weights, it
 may also work.
 
-Some habits raise the error only on the ranks that lack a weight, or that alone read it, and so end the job. These are
+Some habits let ranks wait in different groups, because one alone reads a divided weight, and so end the job. These are
 in refused_on_some_ranks.txt, and only the survey can run them.
 """
 

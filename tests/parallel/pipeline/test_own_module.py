@@ -188,6 +188,102 @@ def test_hooks_see_each_sample_once(group: Group, schedule: str) -> None:
     hpctrain.close(model)
 
 
+def test_a_loss_may_use_the_last_of_the_activations_that_hooks_keep(group: Group) -> None:
+    """The hook that only counts is not called with placeholders."""
+    (model, optimizer), (serial, _) = make(group), make(group)
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)
+    kept, counts = list[torch.Tensor](), list[int]()
+    for layer in model:
+        layer.register_forward_hook(lambda _, __, outputs: kept.append(outputs.tanh()))
+        layer.register_forward_hook(lambda _, __, outputs: counts.append(len(outputs)))
+    loss = hpctrain.forward_backward(model, lambda _, targets: squares(kept[-1], targets), X, Y)
+    assert loss == pytest.approx(squares(serial(X).tanh(), Y).item() / len(X))
+    assert sum(counts) == len(X)
+    hpctrain.close(model)
+
+
+class Penalty:
+    """Adds up in an attribute, as callbacks do."""
+
+    total: Any = 0.0
+
+    def hook(self, _: nn.Module, __: Any, outputs: torch.Tensor) -> None:
+        self.total = self.total + outputs.abs().sum()
+
+    def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        total, self.total = self.total, 0.0
+        return squares(outputs, targets) + total
+
+
+@pytest.mark.parametrize("place", ["attribute", "variable", "tensor", "dict", "layer"])
+def test_a_loss_cannot_use_what_hooks_of_earlier_stages_keep(group: Group, place: str) -> None:
+    model, optimizer = make(group)
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)
+    penalty, total, in_place, by_layer = Penalty(), 0.0, torch.zeros(()), dict[nn.Module, torch.Tensor]()
+
+    def assign(_: nn.Module, __: Any, outputs: torch.Tensor) -> None:
+        nonlocal total
+        total = outputs.sum()
+
+    def add(_: nn.Module, __: Any, outputs: torch.Tensor) -> None:
+        in_place.add_(outputs.detach().sum())
+
+    def by_key(layer: nn.Module, _: Any, outputs: torch.Tensor) -> None:
+        by_layer[layer] = outputs.reshape(len(outputs), -1)
+
+    def in_layer(layer: Any, _: Any, outputs: torch.Tensor) -> None:
+        layer.seen = outputs
+
+    hook, loss_fn = {
+        "attribute": (penalty.hook, penalty),
+        "variable": (assign, lambda x, y: squares(x, y) + total),
+        "tensor": (add, lambda x, y: squares(x, y) + in_place),
+        "dict": (by_key, lambda x, y: squares(x, y) + sum(kept.sum() for kept in by_layer.values())),
+        "layer": (in_layer, lambda x, y: squares(x, y) + sum(m.seen.sum() for m in model if hasattr(m, "seen"))),
+    }[place]
+    model[0].register_forward_hook(hook)
+    with pytest.raises((ModelError, CommunicationError), match='"0" or its hook keeps activations'):
+        hpctrain.forward_backward(model, loss_fn, X, Y)
+    hpctrain.close(model)
+
+
+PENALTIES: list[torch.Tensor] = []
+
+
+class Appending(nn.Linear):
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        outputs = super().forward(input)
+        PENALTIES.append(outputs.abs().sum())
+        return outputs
+
+
+def test_a_loss_cannot_use_what_layers_of_earlier_stages_append(group: Group) -> None:
+    model, optimizer = make(group)
+    model[0].__class__ = Appending
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size)
+    PENALTIES.clear()
+    with pytest.raises((ModelError, CommunicationError), match='"0" or its hook keeps activations'):
+        hpctrain.forward_backward(model, lambda x, y: squares(x, y) + sum(PENALTIES), X, Y)
+    hpctrain.close(model)
+
+
+class NoisyWeights(nn.Linear):
+    noise: Any
+
+    def forward(self, input: torch.Tensor) -> torch.Tensor:
+        return nn.functional.linear(input, self.noise(self.weight), self.bias)
+
+
+@pytest.mark.parametrize("noise", [lambda w: w + torch.randn(w.shape), nn.Dropout()], ids=["randn", "Dropout"])
+def test_noise_on_weights_is_refused_if_a_micro_batch_is_as_long(group: Group, noise: Any) -> None:
+    model, optimizer = make(group)
+    model[0].__class__, model[0].noise = NoisyWeights, noise
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size, micro_batches=len(X) // 4)
+    with pytest.raises((ModelError, CommunicationError), match=r"draws random numbers of shape \(4, 4\)"):
+        hpctrain.forward_backward(model, squares, X, Y)
+    hpctrain.close(model)
+
+
 @pytest.mark.slow
 def test_blocks_are_compiled_if_the_model_is(group: Group) -> None:
     model, graphs = Listless(group.size), []

@@ -28,9 +28,9 @@ from hpctrain.parallel.adapters.gradients.torch_grad_scaler import create_scales
 from hpctrain.parallel.adapters.gradients.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
+from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.parts.torch_constructors import watch_constructors
 from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.parallel.pipeline.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 
 if TYPE_CHECKING:
