@@ -1,0 +1,61 @@
+"""best.json, beside the checkpoints of a run with `checkpoint.keep_best`: names the best of them.
+
+{"format": 1, "metric": "test_loss", "mode": "min", "value": 0.0912, "step": 138, "previous": null}
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from hpctrain.checkpoint import manifest
+from hpctrain.errors import CheckpointError, InputError
+from hpctrain.whole_file import write_json
+
+NAME = "best.json"
+FORMAT = 1
+
+
+@dataclass(frozen=True)
+class Best:
+    """The best evaluation so far.
+
+    Attributes:
+        previous: value and step of the best one before, if this one was only made because the run ended there.
+    """
+
+    metric: str
+    mode: str
+    value: float
+    step: int
+    previous: tuple[float, int] | None = None
+
+
+def write_best(folder: Path, best: Best) -> None:
+    """`folder`: that of the checkpoints."""
+    write_json(folder / NAME, {"format": FORMAT, **asdict(best)})
+
+
+def read_best(folder: Path) -> Best | None:
+    """None if there is no such file. Raises CheckpointError if it cannot be read."""
+    try:
+        content = json.loads((folder / NAME).read_bytes())
+        if content["format"] != FORMAT:
+            raise ValueError(f"it has format {content['format']!r}, but this version of hpctrain reads {FORMAT}")
+        previous = (float(pair[0]), int(pair[1])) if (pair := content["previous"]) else None
+        return Best(
+            str(content["metric"]), str(content["mode"]), float(content["value"]), int(content["step"]), previous
+        )
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        raise CheckpointError(f"{folder / NAME} cannot be read: {error}") from None
+
+
+def best_name(folder: Path) -> str:
+    """The name of the best checkpoint in this folder of checkpoints. Raises InputError if none is marked."""
+    best = read_best(folder)
+    if best is None:
+        raise InputError(f'no checkpoint in {folder} is marked as the best: train with checkpoint.keep_best="METRIC"')
+    return manifest.name_of(best.step)
