@@ -17,8 +17,13 @@ setup(
     python_requires=">=3.11",
     # Every folder and file below hpctrain/ (MANIFEST.in), so that a new one needs no line here. `hpctrain new` writes
     # the examples.
-    packages=[*find_namespace_packages(include=["hpctrain", "hpctrain.*"]), "hpctrain.examples"],
+    packages=[
+        *find_namespace_packages(include=["hpctrain", "hpctrain.*"]),
+        "hpctrain.examples",
+        "hpctrain.examples.templates",
+    ],
     package_dir={"hpctrain.examples": "examples"},
+    package_data={"hpctrain.examples.templates": ["*.toml"]},
     include_package_data=True,
     install_requires=["numpy>=2", "pydantic>=2.7", "rich>=13", "safetensors>=0.4.3", "threadpoolctl>=3.5"],
     extras_require={

@@ -12,7 +12,7 @@ from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _COMMANDS = {
-    "new": "write a job file, a site profile or an example script to start from",
+    "new": "write a job file, a task, a loop, a site profile or an example to start from",
     "train": "train what a job file describes",
     "submit": "train as a Slurm job",
     "local": "start ranks of a program on this machine, without MPI",

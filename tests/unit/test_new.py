@@ -39,7 +39,28 @@ def test_a_missing_job_file_that_is_packaged_points_to_the_command():
 
 def test_without_a_kind_all_kinds_are_listed(capsys):
     assert main([]) == 0
-    assert re.findall(r"^hpctrain new (\w+) NAME", capsys.readouterr().out, re.MULTILINE) == list(KINDS)
+    listed = re.findall(r"^hpctrain new (\w+) \[?NAME", capsys.readouterr().out, re.MULTILINE)
+    assert listed == [*KINDS, "task", "loop"]
+
+
+def test_a_task_gets_the_name_of_the_user(capsys):
+    assert main(["task", "heavy_rain.py"]) == 0
+    assert capsys.readouterr().out.endswith("mpirun -n 2 python -m hpctrain.train heavy_rain.toml\n")
+    job = load_job("heavy_rain.toml")
+    assert (job.run.name, job.task.factory) == ("heavy_rain", "heavy_rain:HeavyRainTask")
+    assert "class HeavyRainTask(hpctrain.Task)" in Path("heavy_rain.py").read_text()
+
+
+def test_starting_points_have_default_names(monkeypatch):
+    monkeypatch.syspath_prepend(Path.cwd())  # as with python -m
+    assert main(["task"]) == main(["loop"]) == main(["task"]) == 0
+    assert {path.name for path in Path().iterdir()} == {"my_task.py", "my_task.toml", "my_loop.py"}
+
+
+def test_no_file_of_a_task_is_written_if_one_is_in_the_way():
+    Path("rain.toml").write_text("mine")
+    assert main(["task", "rain"]) == 2
+    assert [path.name for path in Path().iterdir()] == ["rain.toml"]
 
 
 def test_an_edited_file_is_kept(capsys):
@@ -55,6 +76,10 @@ def test_an_edited_file_is_kept(capsys):
     [
         (["job", "digit_cnn"], "did you mean digits_cnn?"),
         (["site", "../sites/cpu"], "there is no site named '../sites/cpu'"),
+        (["task", "my-rain"], "'my-rain' cannot be the name of a Python module"),
+        (["loop", "../rain"], "'../rain' cannot be the name"),
+        (["loop", "random"], "random.py would hide the Python module random"),
+        (["task", "torch"], "torch.py would hide"),
         (["jobs"], "invalid choice"),
     ],
 )
