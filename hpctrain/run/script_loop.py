@@ -321,6 +321,7 @@ class ScriptLoop:
         return StepRecord(
             step=run.num_steps,
             epoch=epoch,
+            has_loss="loss" in means,
             loss=means.pop("loss", nan),
             accuracy=means.pop("accuracy", None),
             learning_rate=means.pop("learning_rate", run.learning_rate),

@@ -169,7 +169,8 @@ def _speed(snapshot: RunSnapshot) -> list[Text]:
     if not snapshot.steps:
         return []
     newest = snapshot.steps[-1]
-    parts = [f"{formatting.rate(newest['samples_per_second'] or 0.0)} samples/s"]
+    rate = newest["samples_per_second"]  # a script without a loader has none
+    parts = [f"{formatting.rate(rate)} samples/s"] if rate else []
     parts.append(f"{formatting.duration(sum(snapshot.seconds.values()))} a step")
     parts.append(f"learning rate {newest['learning_rate']:.3g}")
     if newest.get("bytes_sent"):

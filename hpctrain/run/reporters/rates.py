@@ -69,11 +69,15 @@ class RecentSteps:
 
     def summary(self) -> str:
         """Loss and accuracy of the newest steps, speed and share of communication over the window, in one line."""
-        accuracy = mean_accuracy(self.newest)
-        parts = [f"loss {formatting.loss(mean_loss(self.newest))}"]
+        newest, totals = self.newest, self.totals
+        accuracy = mean_accuracy(newest)
+        parts = [f"{name} {formatting.loss(mean)}" for name, mean in shown_losses(newest).items()]
         if accuracy is not None:
             parts.append(f"accuracy {formatting.percent(accuracy, 1):>5}")
-        parts.append(f"{formatting.rate(self.totals.samples_per_second())} samples/s")
+        if totals.samples or not totals.seconds:
+            parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
+        else:
+            parts.append(f"{formatting.rate(totals.steps / totals.seconds)} steps/s")
         parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
         return "  ".join(parts)
 
@@ -83,13 +87,27 @@ class RecentSteps:
 
 def mean_loss(records: Sequence[StepRecord]) -> float:
     """Mean loss per sample over the steps with a finite loss (the others were skipped); NaN if there are none."""
-    finite = [record for record in records if math.isfinite(record.loss)]
-    samples = sum(record.samples for record in finite)
-    return math.fsum(record.loss * record.samples for record in finite) / samples if samples else math.nan
+    return _finite_mean([(record.loss, record.samples) for record in records])
+
+
+def shown_losses(records: Sequence[StepRecord]) -> dict[str, float]:
+    """The mean loss; for a script that calls none of its values "loss", the means of the first three."""
+    if not records or any(record.has_loss for record in records):
+        return {"loss": mean_loss(records)}
+    return {
+        name: _finite_mean([(record.more.get(name, math.nan), record.samples) for record in records])
+        for name in [*records[-1].more][:3]
+    }
+
+
+def _finite_mean(steps: Sequence[tuple[float, int]]) -> float:
+    """Of values and their samples. Steps of a script without a loader have none, and count alike."""
+    finite = [(value, samples or 1) for value, samples in steps if math.isfinite(value)]
+    total = sum(samples for _, samples in finite)
+    return math.fsum(value * samples for value, samples in finite) / total if total else math.nan
 
 
 def mean_accuracy(records: Sequence[StepRecord]) -> float | None:
     """Share of samples that were right; None for a regression."""
     counted = [(record.accuracy, record.samples) for record in records if record.accuracy is not None]
-    samples = sum(samples for _, samples in counted)
-    return math.fsum(accuracy * samples for accuracy, samples in counted) / samples if samples else None
+    return _finite_mean(counted) if counted else None

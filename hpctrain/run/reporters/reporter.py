@@ -52,6 +52,7 @@ class StepRecord:
     seconds: Mapping[str, float]  # compute, communication, optimizer, data, other; together the whole step
     bytes_sent: int = 0  # by the same rank, since the start of the run
     more: Mapping[str, float] = field(default_factory=dict)  # means of other metrics over the global batch, by name
+    has_loss: bool = True  # a script need not report one; `loss` is then NaN
 
     @property
     def metrics(self) -> dict[str, float]:

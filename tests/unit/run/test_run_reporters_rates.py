@@ -65,3 +65,17 @@ def test_steps_without_a_finite_loss_do_not_count() -> None:
     assert rates.mean_loss([bad, good, bad]) == 2.0
     assert math.isnan(rates.mean_loss([bad]))
     assert rates.mean_accuracy([bad, good]) is None
+
+
+@pytest.mark.parametrize(
+    ("values", "shown"),
+    [
+        ({"loss": 0.5, "accuracy": 0.25}, "loss 0.5000  accuracy 25.0%"),
+        ({"loss": math.nan, "accuracy": None, "more": {"critic": 2.0}}, "loss nan"),
+        ({"loss": math.nan, "accuracy": None, "more": {"critic": 2.0}, "has_loss": False}, "critic 2.0000"),
+    ],
+)
+def test_steps_of_a_script_without_a_loader_show_their_values(values: dict, shown: str) -> None:
+    window = rates.RecentSteps()
+    window.add(StepRecord(step=1, epoch=0, learning_rate=0.1, samples=0, seconds={"compute": 0.25}, **values))
+    assert window.summary() == f"{shown}  4.0 steps/s  communication 0%"
