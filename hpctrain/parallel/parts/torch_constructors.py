@@ -17,11 +17,18 @@ from hpctrain.parallel.parts.torch_part import TensorPart
 @cache
 def watch_constructors() -> None:
     """Replace these functions of torch in this process. They do the same as before for all other data."""
-    _device_constructors()  # `with torch.device(...)` must know the originals, and looks them up once
+    from torch._dynamo import eval_frame, trace_rules  # an optimizer of torch has loaded them
+    from torch._dynamo.variables import TorchInGraphFunctionVariable
+
+    # `with torch.device(...)` and the compiler must know the originals, and look them up once.
+    _device_constructors()
+    trace_rules.get_torch_obj_rule_map()
+    TorchInGraphFunctionVariable._get_handlers()
     for name in ("tensor", "as_tensor", "asarray"):
         original = getattr(torch, name)
         constructor = _asking(original)
         constructor.__qualname__ = name  # for pickle
+        eval_frame.skip_code(constructor.__code__)  # compiled code calls `as_tensor` for its NumPy inputs
         if operator := _find_builtin(original):  # type: ignore[no-untyped-call]
             _register_builtin(constructor, operator)
         setattr(torch, name, constructor)
