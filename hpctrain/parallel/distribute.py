@@ -123,7 +123,7 @@ def distribute(
 
     settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
     given = None if has_own else placed
-    plan = distribute_with(
+    synchronizer = distribute_with(
         model,
         optimizer,
         group,
@@ -131,11 +131,30 @@ def distribute(
         placements=given,
         example_inputs=example_inputs,
         read_gradients=read_gradients,
-    ).plan
+    )
+    if is_torch(model):
+        from hpctrain.parallel.adapters.torch_unfreezing import watch_unfreezing
+
+        module: Any = model
+        options = {"group": group, "read_gradients": read_gradients, **arguments}
+        options |= {"placements": placements, "example_inputs": example_inputs} if placed else {}
+        watch_unfreezing(module, synchronizer, partial(_distribute_again, model, optimizer, options))
+    plan = synchronizer.plan
     plan.precision.leave_scale_to_loop()
     for note in plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
     return model, optimizer
+
+
+def _distribute_again(model: Any, optimizer: Any, options: Mapping[str, Any]) -> None:
+    old = synchronizer_of(model, "distribute()")
+    num_steps, has_filler, num_fillers = old.num_steps, old.has_filler, old.num_fillers_left_out
+    del old  # with its buckets
+    close(model)
+    distribute(model, optimizer, **options)
+    new = synchronizer_of(model, "distribute()")
+    new.num_steps, new.num_fillers_left_out = num_steps, num_fillers
+    new.note_filler(is_filler=has_filler)
 
 
 def distribute_with(

@@ -52,7 +52,8 @@ class StepHooks:
 
         @wraps(getattr(step, "__func__", step))
         def step_to_its_end(_: Any, *args: Any, **kwargs: Any) -> Any:
-            begin.hooks_dict_ref().move_to_end(begin.id)
+            if self._hooks:  # a scheduler's wrapper still calls this after `remove`
+                begin.hooks_dict_ref().move_to_end(begin.id)
             try:
                 return step(*args, **kwargs)
             except CommunicationError:
@@ -87,8 +88,9 @@ class StepHooks:
 
     def remove(self) -> None:
         """Remove the hooks; wrappers that others have added to the step since then remain."""
-        for hook in self._hooks:
-            hook.remove()
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._before, self._after, self._around = lambda: None, lambda _: None, nullcontext  # they hold the buckets
         if vars(self._optimizer).get("step") is self._step:
             del self._optimizer.step
             if self._own:

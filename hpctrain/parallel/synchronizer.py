@@ -41,6 +41,7 @@ from hpctrain.schedules.instructions import Reduce
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel
+    from hpctrain.parallel.adapters.torch_unfreezing import Unfreezing
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
@@ -64,6 +65,7 @@ class Synchronizer:
         loop_state: of a torch module in the user's loop.
         settings: from which the plan was built; None for a plan of the user.
         has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
+        unfreezing: of such a module with frozen parameters.
         gathering: the contexts of `consensus` in which this rank has weights of others.
     """
 
@@ -91,6 +93,7 @@ class Synchronizer:
         self._clip_norm = clip_norm
         self.parts = by_every_name(model, plan.parts)
         self.loop_state: LoopState | None = None
+        self.unfreezing: Unfreezing | None = None
         self.gathering, self._agreeing = OpenContexts(), OpenContexts()
         self.num_steps = 0
         self.gradient_norm = math.nan
@@ -695,7 +698,7 @@ class Synchronizer:
             self._trainable.close(state)
         if self.loop_state:
             self.loop_state.close()
-        for handle in self._handles:
+        for handle in filter(None, (*self._handles, self.unfreezing)):
             handle.remove()
         if self.layers:
             self.layers.restore(self.optimizers)

@@ -72,6 +72,8 @@ def forward_backward(
     sum over samples, every rank raises it, and there are no gradients for a step. If a stage raises any other exception
     during the step, for example in `loss_fn` or a hook, all other ranks raise CommunicationError with its cause.
     """
+    if unfreezing := synchronizer_of(model, "forward_backward()").unfreezing:
+        unfreezing.catch_up()
     synchronizer = synchronizer_of(model, "forward_backward()")
     if synchronizer.has_filler:  # of a run's loader
         synchronizer.num_fillers_left_out += 1

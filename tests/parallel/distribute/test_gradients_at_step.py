@@ -314,14 +314,14 @@ def test_frozen_parameters_in_the_optimizer_are_passed_over(nodes: Group, settin
     assert changed.tolist() == [False] * 42 + [True] * 36 + [False] * 6
 
 
-def test_a_parameter_that_is_unfrozen_later_is_refused(group: Group) -> None:
+def test_a_parameter_that_is_unfrozen_later_is_refused_without_a_call_of_the_model(group: Group) -> None:
     model = make_model()
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     hpctrain.distribute(model, optimizer, group=group, gradient_sync="replicated")
     model[0].requires_grad_(True)
-    loss_of(model, 0).backward()
-    with pytest.raises(hpctrain.ModelError, match=r"^0\.weight has a gradient, but did not require one when"):
+    loss_of(model.forward, 0).backward()
+    with pytest.raises(hpctrain.ModelError, match=r"^0\.weight has a gradient, but did not .*hpctrain.close\(model\)"):
         optimizer.step()
 
 

@@ -124,7 +124,43 @@ def freeze_and_thaw(model, optimizer, loop):
         loop.train(1)
 
 
-@habit(model=frozen(Net, "head", "blocks.1"))
+def on_replicas_and_shards(mesh):
+    return not mesh.has("tensor", "pipeline", "domain")
+
+
+def adamw_of_trained(model):
+    return torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3, eps=1e-3)
+
+
+@habit(model=frozen(Net, "head", "blocks.0"), optimizer=adamw_of_trained, works=on_replicas_and_shards)
+def unfreeze_gradually(model, optimizer, loop):
+    """Unfreeze layers one after the other, with `add_param_group`, a scheduler, and clipping by hand."""
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    for layer in (None, model.blocks[1], model.stem):
+        x, y = loop.mine(loop.batch())
+        optimizer.zero_grad()
+        (model(x) - y).abs().mean().backward()  # its gradients stay
+        if layer:
+            optimizer.add_param_group({"params": layer.requires_grad_(True).parameters(), "lr": 1e-2})
+        (model(x) - y).square().mean().backward()
+        loop.note(nn.utils.clip_grad_norm_(model.parameters(), 0.1), "norm")
+        optimizer.step()
+        scheduler.step()
+
+
+@habit(model=frozen(Net, "head", "blocks.1"), works=everywhere)
+def unfreeze_and_distribute_again(model, optimizer, loop):
+    """Unfreeze layers, then `close` and `distribute`, with a scheduler."""
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    loop.train(1)
+    scheduler.step()
+    model.requires_grad_(True)
+    loop.distribute(model, optimizer)
+    loop.train(1)
+
+
+@habit(model=frozen(Net, "head", "blocks.1"), works=on_replicas_and_shards)
+@habit("unfreeze_in_16_bits", model=frozen(Net, "head", "blocks.1"), settings={"precision": "bf16_mixed"})
 def unfreeze_later(model, optimizer, loop):
     """Unfreeze layers that were frozen in `distribute`."""
     loop.train(1)
