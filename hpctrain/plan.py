@@ -89,6 +89,7 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     from hpctrain.launch.cores import cores_of_node, set_threads
     from hpctrain.launch.environment import chosen_threads
     from hpctrain.parallel.plan import Plan
+    from hpctrain.train.build_trainer import workload_alone
     from hpctrain.train.forecast.memory_check import check_threads
     from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import forecast_job
@@ -98,13 +99,14 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     check_threads(job.run.threads, job.model.engine)
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
-    if job.parallel.strategy == "auto":
-        from hpctrain.train.forecast.choose_strategy import choose_alone
+    with workload_alone(job) as workload:
+        if job.parallel.strategy == "auto":
+            from hpctrain.train.forecast.choose_strategy import choose_alone
 
-        choice = choose_alone(job, num_ranks, nodes)
-        yield f"{choice}\n"
-        job = choice.taken.job
-    forecast = forecast_job(job, num_ranks, nodes)
+            choice = choose_alone(job, workload, num_ranks, nodes)
+            yield f"{choice}\n"
+            job = choice.taken.job
+        forecast = forecast_job(job, workload, num_ranks, nodes)
     yield from _mesh(forecast.asked)
     yield from _memory(forecast)
     yield from _traffic(job, forecast.asked)

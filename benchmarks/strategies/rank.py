@@ -35,7 +35,7 @@ from hpctrain.nn import torch_loss
 from hpctrain.optim.build import build_torch_optimizer
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.divisible import build_stage
-from hpctrain.train.build_model import open_blocks
+from hpctrain.train.build_model import create_model
 from hpctrain.train.engines.torch_engine import TorchEngine
 
 LONGEST = 2  # times the samples of all others, for a run that has not come to the target
@@ -81,7 +81,7 @@ def main() -> None:
 def train(group: Group, run: Run, job: Job, data: OpenedData, asked: argparse.Namespace) -> Run:
     """Train the job from its first weights; returns the run with its evaluations. All ranks."""
     contender = CONTENDERS[run.contender]
-    model = build_stage(open_blocks(job, data), None).model
+    model = build_stage(create_model(job, data), None).model
     optimizer = build_torch_optimizer(job.optimizer, model.parameters())
     held_out = _held_out(data, asked.held_out, group)
     curve: dict[str, list[float]] = {name: [] for name in ("seconds", "samples", "loss", "accuracy", "sent")}

@@ -37,11 +37,13 @@ class ModelSize:
         blocks: a user's own model is one block.
         frozen: number of weights that are not trained.
         is_complete: False while a factory is still adding layers. Its weights then count as frozen, as they may be.
+        narrow_bytes: of its smallest weights, if they have less than 32 bits; else 0.
     """
 
     blocks: Sequence[BlockSize]
     frozen: int = 0
     is_complete: bool = True
+    narrow_bytes: int = 0
 
     @property
     def trained(self) -> int:

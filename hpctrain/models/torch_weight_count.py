@@ -77,7 +77,8 @@ def _checked(model: M, size_check: SizeCheck) -> M:
         parameters = [parameter for parameter in model.parameters() if not is_lazy(parameter)]
         trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
         frozen = sum(parameter.numel() for parameter in parameters) - trained
-        size_check.check(ModelSize([BlockSize(trained)], frozen))
+        narrow_bytes = min((parameter.itemsize for parameter in parameters if parameter.itemsize < 4), default=0)
+        size_check.check(ModelSize([BlockSize(trained)], frozen, narrow_bytes=narrow_bytes))
     return model
 
 

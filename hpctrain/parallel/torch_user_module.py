@@ -6,11 +6,12 @@ Its structure is unknown, so each way to divide it is tried with example inputs,
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy as shallow_copy
 from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
 from math import prod
-from typing import Any
+from typing import Any, Self
 
 import torch
 
@@ -189,15 +190,21 @@ class UserModule:
         """Before `build`."""
         if not (self._layers or self._samples):
             return deepcopy(self._cut(chunks))
-        copy, axes = UserModule(copy_structure(self._module)), self._axes
+        stage = self._split_copy(note).build(chunks)
+        for parameter in stage.model.parameters():
+            parameter.data = parameter.data.clone()
+        return stage
+
+    def _split_copy(self, note: Note) -> Self:
+        """With a module of its own, whose layers or samples are split without communication."""
+        copy, axes = shallow_copy(self), self._axes
+        vars(copy).pop("_blocks", None)
+        copy._module = copy_structure(self._module)
         domain, tensor, _ = without_communication(axes.domain, axes.tensor, axes.experts, note)
         copy._axes = replace(axes, domain=domain, tensor=tensor)
         copy._layers = self._layers and self._layers.for_copy(copy._module, torch_axis(tensor))
         copy._samples = self._samples and SplitSamples(copy._module, self._samples.layout, domain, copy._layers)
-        stage = copy.build(chunks)
-        for parameter in stage.model.parameters():
-            parameter.data = parameter.data.clone()
-        return stage
+        return copy
 
     def _cut(self, chunks: Mapping[int, range] | None) -> Stage:
         if chunks is None or self._is_one_block:

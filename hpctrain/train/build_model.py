@@ -15,10 +15,12 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.slabs import WHOLE
 from hpctrain.models.build import built_in_model, built_in_size, own_module
 from hpctrain.models.model_size import SizeCheck
+from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.parallelize import split_model
-from hpctrain.train.engines.build_engine import EngineBuilder
+from hpctrain.train.engines.build_engine import Build, EngineBuilder
+from hpctrain.train.engines.engine import TimedEngine
 
 
 def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None) -> Blocks:
@@ -53,12 +55,33 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
     )
 
 
-def open_blocks(
-    job: Job, data: OpenedData, axes: ModelAxes | None = None, size_check: SizeCheck | None = None
-) -> Blocks:
-    """For forecasts: the model of a process that plays a rank of `axes` alone; without them, the whole model."""
-    model = create_model(job, data, size_check)
-    return split_model(model, axes) if axes else model
+class BuiltInWorkload:
+    """Implements `Workload`."""
+
+    def __init__(self, job: Job, data: OpenedData, group: Group) -> None:
+        self.training, self.group, self.train = job.training, group, data.train
+        self._data, self._builder = data, engine_builder(job, data, group)
+
+    def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
+        """Each call creates a new model."""
+        model = create_model(job, self._data, size_check)
+        return split_model(model, axes) if axes else model
+
+    def first_samples(self, num_samples: int, blocks: Blocks) -> Batch:
+        """See `Workload`."""
+        return first_samples(self._data, num_samples, blocks)
+
+    def engine_alone(self, build: Build) -> TimedEngine:
+        """See `Workload`."""
+        return self._builder.engine_alone(build)
+
+    def optimizer_slots(self, engine: TimedEngine) -> float:
+        """As the settings say."""
+        return len(build_optimizer(self._builder.optimizer, []).slots)
+
+    def refusal(self, job: Job) -> str:
+        """The rules of the settings know all reasons."""
+        return ""
 
 
 def engine_builder(job: Job, data: OpenedData, world: Group) -> EngineBuilder:

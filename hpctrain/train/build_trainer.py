@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.train.balance import Balance
+from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.built_in_task import BuiltInTask
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.memory_check import agreed_room, check_threads, size_check
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
+from hpctrain.train.forecast.workload import Workload
+from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
 from hpctrain.train.resume import position_keys
 from hpctrain.train.task import Task
@@ -48,7 +53,9 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     if job.parallel.strategy == "auto":
         from hpctrain.train.forecast.choose_strategy import choose_together
 
-        choice = choose_together(job, data, group, size_check(job, data.train, mesh, agreed_room(job.parallel, group)))
+        with task.workload(job, data) as workload:
+            fits = size_check(job, workload.train, mesh, agreed_room(job.parallel, group))
+            choice = choose_together(job, workload, fits)
         job, expected, notes = choice.taken.job, choice.taken.step, [str(choice)]
         if mesh != (mesh := Plan.fit(job.parallel, group.size)):
             data = task.open_data(job, mesh)
@@ -88,6 +95,17 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         retries=part.retries,
         callbacks=part.callbacks,
     )
+
+
+def workload_alone(job: Job) -> AbstractContextManager[Workload]:
+    """For a forecast by a process without other ranks. Raises the same errors as the job."""
+    import_library(job.model.engine)
+    if job.has_task:
+        from hpctrain.train.tasks.torch_task_workload import task_workload_alone
+
+        return task_workload_alone(job)
+    data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
+    return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
 
 
 def _user_task(job: Job, run: Run, own: Task | None) -> JobTask:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -25,10 +26,11 @@ from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.model_state import ModelState
 from hpctrain.run.run import Run
-from hpctrain.train.build_model import create_model, engine_builder
+from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.url import is_url
@@ -54,6 +56,10 @@ class BuiltInTask:
         _check_balance(job.parallel, data.train)
         return data
 
+    def workload(self, job: Job, data: OpenedData) -> AbstractContextManager[Workload]:
+        """See `JobTask`."""
+        return nullcontext(BuiltInWorkload(job, data, self._run.world))
+
     def divide(self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
         """The model, its parallel form, its engine, and the loaders."""
         run, group, ranks = self._run, self._run.world, self._run.session.world.ranks
@@ -63,7 +69,8 @@ class BuiltInTask:
         ranks.each(builder.use_device)
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
         model = ranks.each(lambda: create_model(job, data, fits))
-        cut = _TimedCut(job, data, model, group, run.checkpoint.state if run.checkpoint else {}, expected)
+        workload = BuiltInWorkload(job, data, group)
+        cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))
         stage, synchronizer = parallelize(
             model,
@@ -125,9 +132,8 @@ class _TimedCut:
     """
 
     job: Job
-    data: OpenedData
+    workload: Workload
     model: Blocks
-    world: Group
     before: Mapping[str, Any]
     forecast: MeshStep | None
     chunks: ModelInChunks | None = None
@@ -135,19 +141,19 @@ class _TimedCut:
     def choose(self, num_chunks: int) -> Sequence[range] | None:
         """The `choose_cut` of `parallelize`. All ranks."""
         job, model = self.job, self.model
-        cut = self.chunks = cut_model(job.training, job.parallel, model, self.world, self.before, self._time)
+        cut = self.chunks = cut_model(job.training, job.parallel, model, self.workload.group, self.before, self._time)
         timings = cut.timings if cut else None
         if not self.forecast and (timings or job.run.forecast):
             from hpctrain.train.forecast.step_forecast import forecast_run
 
             timings = timings or self._time()
-            self.forecast = forecast_run(job, self.data, self.world.size, model, timings, cut.chunks if cut else ())
+            self.forecast = forecast_run(job, self.workload, model, timings, cut.chunks if cut else ())
         return cut.chunks if cut else None
 
     def _time(self) -> ModelTimings:
         from hpctrain.train.forecast.step_forecast import time_model
 
-        return time_model(self.job, self.data, self.model, self.world)
+        return time_model(self.job, self.workload, self.model)
 
 
 def _check_balance(settings: Parallel, samples: Dataset) -> None:

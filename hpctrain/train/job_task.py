@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -15,6 +16,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.model_state import ModelState
 from hpctrain.train.engines.engine import Engine
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.task import Callback
 
 if TYPE_CHECKING:
@@ -75,6 +77,9 @@ class JobTask(Protocol):
 
     def open_data(self, job: Job, mesh: Mesh) -> Any:
         """The `TrainingData`. It is called again if `parallel.strategy=auto` chooses another mesh."""
+
+    def workload(self, job: Job, data: Any) -> AbstractContextManager[Workload]:
+        """Context in which forecasts may time the model, on any of the ranks."""
 
     def divide(self, job: Job, data: Any, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
         """Create this rank's part. `expected`: the forecast of a step, if the choice of the strategy has made one."""

@@ -25,7 +25,7 @@ from hpctrain.parallel.parallelize import checkpoint_activations
 from hpctrain.parallel.precision import Precision
 from hpctrain.run.device import use_cupy_gpu, use_torch_device
 from hpctrain.train.engines.build_loss import build_loss, choose_loss
-from hpctrain.train.engines.engine import BuiltInEngine
+from hpctrain.train.engines.engine import TimedEngine
 
 _SHOWN_NAMES = 8  # maximum number of names shown if a pattern matches none
 
@@ -79,12 +79,12 @@ class EngineBuilder:
         set_lr_factors(optimizer, self.optimizer.lr_factors, [*stage.model.named_parameters()])
         return optimizer
 
-    def engine_of(self, stage: Stage, optimizer: Any) -> BuiltInEngine:
+    def engine_of(self, stage: Stage, optimizer: Any) -> TimedEngine:
         """With the loss that fits the data."""
         name = choose_loss(self.loss, self.training, self.samples)
         return (self._torch if self.library == "torch" else self._nn)(stage, optimizer, name)
 
-    def engine_alone(self, build: Build) -> BuiltInEngine:
+    def engine_alone(self, build: Build) -> TimedEngine:
         """For blocks that this rank times without the others."""
         self.use_device()
         stage = build()
@@ -92,7 +92,7 @@ class EngineBuilder:
             checkpoint_activations(stage)
         return self.engine_of(stage, self.optimizer_of(stage))
 
-    def _torch(self, stage: Stage, optimizer: Any, loss_name: str) -> BuiltInEngine:
+    def _torch(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         import torch
 
         from hpctrain.models.torch_outputs import checking_outputs
@@ -108,7 +108,7 @@ class EngineBuilder:
             stage.model, optimizer, loss=loss, seed=self.seed, inputs=inputs, chunks=stage.chunks, domain=stage.domain
         )
 
-    def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> BuiltInEngine:
+    def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         from hpctrain.nn.loss import LOSSES, split_cross_entropy
         from hpctrain.train.engines.nn_engine import NnEngine
 

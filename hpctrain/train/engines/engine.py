@@ -58,8 +58,8 @@ class Engine(Chunks, Protocol):
         """Update the weights; this includes the communication of gradients and weights."""
 
 
-class BuiltInEngine(Engine, Protocol):
-    """That of a built-in task, whose metrics are means over samples, and whose blocks can be measured."""
+class TimedEngine(Engine, Protocol):
+    """One whose blocks can be measured, such as that of a built-in task."""
 
     @property
     def num_weights(self) -> int:

@@ -41,7 +41,7 @@ class NnPass:
 
 
 class NnEngine:
-    """Implements `BuiltInEngine` with `hpctrain.nn` and `hpctrain.optim`; `xp` is their library."""
+    """Implements `TimedEngine` with `hpctrain.nn` and `hpctrain.optim`; `xp` is their library."""
 
     def __init__(
         self,

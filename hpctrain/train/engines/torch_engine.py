@@ -23,7 +23,7 @@ from hpctrain.tracing.torch_snapshot import BufferSnapshot
 
 
 class TorchEngine(TorchChunks):
-    """Implements `BuiltInEngine`. Batches are copied to the device of the model."""
+    """Implements `TimedEngine`. Batches are copied to the device of the model."""
 
     def __init__(
         self,

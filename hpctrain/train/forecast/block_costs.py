@@ -15,19 +15,15 @@ import numpy as np
 
 from hpctrain.arrays.freed_memory import freeing_everything, returning_freed_memory
 from hpctrain.arrays.library import library_of
-from hpctrain.collectives.group import Group
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.data.batch import Batch
-from hpctrain.data.open import OpenedData
-from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.layer_exchanges import LayerExchange
-from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.precision import Precision
 from hpctrain.schedules.cut import BlockCost
-from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_engine import Build
-from hpctrain.train.engines.engine import BuiltInEngine
+from hpctrain.train.engines.engine import TimedEngine
+from hpctrain.train.forecast.workload import Workload
 
 _SECONDS = 0.3  # about so long all blocks together are timed, unless two passes of each take longer
 _FEWEST_PASSES, _MOST_PASSES = 3, 25  # of each block; the first one warms up
@@ -36,27 +32,8 @@ _COPIES = 4  # of the weights, such as their gradients, for which there is room 
 _SHORT_SECONDS = 5e-3  # of a pass, of which what any pass takes is a part that can be seen
 
 
-@dataclass(frozen=True)
-class TimingSetup:
-    """What a rank needs to time blocks of a model alone.
-
-    Attributes:
-        training: its dtype and precision count.
-        optimizer: its state counts as memory.
-        data: the first samples are the inputs.
-        group: the world of this rank; nothing is sent.
-        build_engine: makes an engine for some blocks.
-    """
-
-    training: Training
-    optimizer: Optimizer
-    data: OpenedData
-    group: Group
-    build_engine: Callable[[Build], BuiltInEngine]
-
-
 def measure_blocks(
-    setup: TimingSetup, blocks: Blocks, num_samples: int, splits_backward: bool, free_bytes: float = 0.0
+    workload: Workload, blocks: Blocks, num_samples: int, splits_backward: bool, free_bytes: float = 0.0
 ) -> list[BlockCost]:
     """The cost of each block for a micro-batch of `num_samples`, at least one. This rank alone.
 
@@ -68,32 +45,32 @@ def measure_blocks(
     from each.
     """
     # Freed arrays leave gaps that are too small for others: together more memory than a rank has for its stage.
-    weight_bytes = sum(blocks.num_weights) * np.dtype(setup.training.dtype).itemsize
+    weight_bytes = sum(blocks.num_weights) * np.dtype(workload.training.dtype).itemsize
     is_short = _COPIES * weight_bytes > free_bytes
     memory: AbstractContextManager[object] = returning_freed_memory() if is_short else nullcontext()
     with memory:
-        costs = _one_by_one(setup, blocks, num_samples, splits_backward)
+        costs = _one_by_one(workload, blocks, num_samples, splits_backward)
     seconds, update = sum(its.seconds for its in costs), sum(its.update for its in costs)
     needed = 2 * sum(its.kept_bytes(1) for its in costs)  # a user's own model is copied
     if len(costs) == 1 or seconds > _SHORT_SECONDS * len(costs) or needed > free_bytes:
         return costs
-    together, update_together = _all_together(setup, blocks, num_samples)
+    together, update_together = _all_together(workload, blocks, num_samples)
     of_pass = min(max(0.0, seconds - together) / len(costs), *(its.seconds for its in costs))
     of_update = min(1.0, update_together / update)
     return [replace(its.taking(1 - of_pass / its.seconds), update=of_update * its.update) for its in costs]
 
 
 @freeing_everything()
-def _all_together(setup: TimingSetup, blocks: Blocks, num_samples: int) -> tuple[float, float]:
+def _all_together(workload: Workload, blocks: Blocks, num_samples: int) -> tuple[float, float]:
     """Seconds of a pass through all blocks, and of an update."""
-    engine = _build(setup, partial(blocks.build_copy, {0: range(len(blocks.names))}, lambda exchange: None))
+    engine = _build(workload, partial(blocks.build_copy, {0: range(len(blocks.names))}, lambda exchange: None))
     engine.prepare_backward(1, False)
-    whole = _Block(engine, first_samples(setup.data, num_samples, blocks), 0, None, is_last=True, splits_backward=False)
+    whole = _Block(engine, workload.first_samples(num_samples, blocks), 0, None, is_last=True, splits_backward=False)
     return sum(whole.seconds(_SECONDS)[0]), whole.update_seconds()
 
 
-def _one_by_one(setup: TimingSetup, blocks: Blocks, num_samples: int, splits_backward: bool) -> list[BlockCost]:
-    batch = first_samples(setup.data, num_samples, blocks)
+def _one_by_one(workload: Workload, blocks: Blocks, num_samples: int, splits_backward: bool) -> list[BlockCost]:
+    batch = workload.first_samples(num_samples, blocks)
     num_weights, num_frozen = blocks.num_weights, blocks.num_frozen
     costs: list[BlockCost] = []
     inputs = None
@@ -101,30 +78,30 @@ def _one_by_one(setup: TimingSetup, blocks: Blocks, num_samples: int, splits_bac
         with freeing_everything():  # the next part may not fit into the freed memory of this one
             chunks = {index: range(index, index + 1) for index in part}
             exchanges: list[LayerExchange] = []
-            engine = _build(setup, partial(blocks.build_copy, chunks, exchanges.append))
+            engine = _build(workload, partial(blocks.build_copy, chunks, exchanges.append))
             engine.prepare_backward(1, splits_backward)
             for index in part:
                 block = _Block(engine, batch, index, inputs, index == len(num_weights) - 1, splits_backward, exchanges)
-                cost = block.cost(setup, num_weights[index], _SECONDS / len(num_weights))
+                cost = block.cost(workload, num_weights[index], _SECONDS / len(num_weights))
                 if not any(num_weights[:index]):  # the gradient of its inputs is not needed
                     cost = replace(cost, exchanges=(cost.exchanges[0], ()))
-                costs.append(replace(cost, frozen_bytes=num_frozen[index] * np.dtype(setup.training.dtype).itemsize))
+                costs.append(replace(cost, frozen_bytes=num_frozen[index] * np.dtype(workload.training.dtype).itemsize))
                 inputs = block.outputs
             del engine, block
     return costs
 
 
-def measure_model(setup: TimingSetup, blocks: Blocks, num_samples: int) -> BlockCost:
+def measure_model(workload: Workload, blocks: Blocks, num_samples: int) -> BlockCost:
     """The cost of the whole model as one block, also for a model that cannot be cut. This rank alone."""
-    engine = _build(setup, blocks.build)
-    block = _Block(engine, first_samples(setup.data, num_samples, blocks), 0, None, is_last=True, splits_backward=False)
-    return block.cost(setup, engine.num_weights, _SECONDS)
+    engine = _build(workload, blocks.build)
+    block = _Block(engine, workload.first_samples(num_samples, blocks), 0, None, is_last=True, splits_backward=False)
+    return block.cost(workload, engine.num_weights, _SECONDS)
 
 
-def _build(setup: TimingSetup, build: Build) -> BuiltInEngine:
+def _build(workload: Workload, build: Build) -> TimedEngine:
     """Build blocks in the precision of the plan."""
-    engine = setup.build_engine(build)
-    if sixteen_bits := Precision(setup.training.precision).sixteen_bits:
+    engine = workload.engine_alone(build)
+    if sixteen_bits := Precision(workload.training.precision).sixteen_bits:
         engine.model.to(getattr(import_module("torch"), sixteen_bits))
     return engine
 
@@ -144,7 +121,7 @@ class _Block:
     Each communication that a pass would need is appended to `exchanges`.
     """
 
-    engine: BuiltInEngine
+    engine: TimedEngine
     batch: Batch
     index: int
     inputs: Any
@@ -161,7 +138,7 @@ class _Block:
             self.engine.loss(its)
         return its
 
-    def cost(self, setup: TimingSetup, num_weights: int, at_most: float) -> BlockCost:
+    def cost(self, workload: Workload, num_weights: int, at_most: float) -> BlockCost:
         """Measured in about `at_most` seconds, if two passes do not need longer."""
         saved_bytes = self.engine.saved_bytes(self.forward)
         self.exchanges.clear()
@@ -170,16 +147,17 @@ class _Block:
         self._backward(its)
         exchanges = tuple(self.exchanges[:num_forward]), tuple(self.exchanges[num_forward:])
         (forward, backward_input, backward_weight), spread = self.seconds(at_most)
-        weight_bytes = num_weights * np.dtype(setup.training.dtype).itemsize
+        weight_bytes = num_weights * np.dtype(workload.training.dtype).itemsize
+        update = self.update_seconds() if num_weights else 0.0
         return BlockCost(
             forward,
             backward_input,
             backward_weight,
             output_bytes=self.outputs.nbytes,
             weight_bytes=weight_bytes,
-            optimizer_bytes=weight_bytes * len(build_optimizer(setup.optimizer, []).slots),
+            optimizer_bytes=weight_bytes * workload.optimizer_slots(self.engine),
             saved_bytes=saved_bytes,
-            update=self.update_seconds() if num_weights else 0.0,
+            update=update,
             exchanges=exchanges,
             spread=spread,
         )

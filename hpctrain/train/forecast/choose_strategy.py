@@ -9,9 +9,7 @@ from functools import cached_property
 from itertools import chain
 from typing import Protocol
 
-from hpctrain.collectives.group import Group
 from hpctrain.costs.mesh_step import MeshStep
-from hpctrain.data.open import OpenedData
 from hpctrain.errors import MemoryShortage, ModelError, SettingsError
 from hpctrain.formatting import columns, duration, interval, percent, size
 from hpctrain.job.settings import Job
@@ -21,14 +19,14 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
-from hpctrain.train.build_model import open_blocks
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import largest_micro_batch, step_schedule
-from hpctrain.train.forecast.step_forecast import forecast, num_steps, open_alone, timing_setup
+from hpctrain.train.forecast.step_forecast import forecast, num_steps
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.free_memory import free_bytes, num_gpus_of
 
 _CLOSE = 0.05  # fraction of a step: with less to gain, no other mesh is considered
@@ -54,6 +52,9 @@ class Costs(Protocol):
 
     def num_steps(self, batch_size: int) -> int:
         """Number of steps of the whole job with this global batch."""
+
+    def refusal(self, job: Job) -> str:
+        """See `Workload`."""
 
 
 @dataclass(frozen=True)
@@ -169,7 +170,7 @@ def choose(
     If data parallelism spends almost all its time computing, no other mesh can be faster, and the model is not timed
     for others unless `thorough` is set. Raises SettingsError if no option is compatible with the job's settings.
     """
-    candidates = Candidates(job, num_ranks, nodes.ranks_per_node)
+    candidates = Candidates(job, num_ranks, nodes.ranks_per_node, costs.refusal)
 
     def option(its: Job) -> StrategyOption:
         return _forecast(its, num_ranks, nodes, costs, free)
@@ -196,28 +197,28 @@ def choose(
     return _take(options, free, "")
 
 
-def choose_together(job: Job, data: OpenedData, group: Group, size_check: SizeCheck | None = None) -> StrategyChoice:
+def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None = None) -> StrategyChoice:
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
+    group = workload.group
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
     nodes = time_nodes(group, num_gpus_of(job.model.engine, job.run.device))
     free = min(group.comm.gather_objects(free_bytes(job.model.engine, job.run.device, group.local_size)))
 
     def find() -> StrategyChoice:
-        return choose(job, group.size, nodes, TimedBlocks(job, data, group, free, size_check), free)
+        return choose(job, group.size, nodes, TimedBlocks(job, workload, free, size_check), free)
 
     found = ranks.collect(lambda: find() if group.rank == 0 else None)[0]
     assert found is not None
     return found
 
 
-def choose_alone(job: Job, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
+def choose_alone(job: Job, workload: Workload, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
     """The choice for `num_ranks` ranks, based on measurements of this process alone."""
-    alone, data = open_alone(job)
     free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
     num_samples = -(-(job.training.batch_per_rank * num_ranks or job.training.batch_size) // num_ranks)
-    size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
+    size_check = timing_check(job, workload.train, num_ranks, nodes.ranks_per_node, num_samples)
     try:
-        return choose(job, num_ranks, nodes, TimedBlocks(job, data, alone, free, size_check), free, thorough=True)
+        return choose(job, num_ranks, nodes, TimedBlocks(job, workload, free, size_check), free, thorough=True)
     except NotTimed as reason:
         raise MemoryShortage(
             f"parallel.strategy=auto must time the model, but {reason}. With another parallel.strategy, memory and "
@@ -228,12 +229,9 @@ def choose_alone(job: Job, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
 class TimedBlocks:
     """The blocks of a model, timed when they are first needed."""
 
-    def __init__(
-        self, job: Job, data: OpenedData, group: Group, free: float, size_check: SizeCheck | None = None
-    ) -> None:
+    def __init__(self, job: Job, workload: Workload, free: float, size_check: SizeCheck | None = None) -> None:
         """`free`: bytes that this rank may use."""
-        self._job, self._data, self._free = job, data, free
-        self._setup = timing_setup(job, data, group)
+        self._job, self._workload, self._free = job, workload, free
         self._size_check = size_check
         self._found: dict[tuple[int, int, int, bool], Sequence[BlockCost]] = {}
         self._overheads: dict[int, float] = {}  # by the number of micro-batches
@@ -245,34 +243,43 @@ class TimedBlocks:
 
     def blocks(self, tensor: int, domain: int, num_samples: int, splits_backward: bool) -> Sequence[BlockCost]:
         """See `Costs`. A model that cannot be cut is one block."""
-        num_samples = min(num_samples, len(self._data.train))
+        num_samples = min(num_samples, len(self._workload.train))
         key = (tensor, domain, num_samples, splits_backward)
         if key not in self._found:
             axes = ModelAxes.of_first_rank(tensor=tensor, domain=domain, pipeline=self._job.parallel.pipeline)
-            blocks = self._whole if tensor == domain == 1 else open_blocks(self._job, self._data, axes)
-            self._found[key] = (
-                measure_blocks(self._setup, blocks, num_samples, splits_backward, self._free)
-                if self._can_be_cut
-                else [measure_model(self._setup, blocks, num_samples)]
-            )
+            blocks = self._whole if tensor == domain == 1 else self._workload.open_blocks(self._job, axes)
+            if self._can_be_cut:
+                try:
+                    self._found[key] = measure_blocks(self._workload, blocks, num_samples, splits_backward, self._free)
+                except ModelError:  # the loss of a task may need the whole model, which only a pass shows
+                    if self._found or self._job.parallel.pipeline != 1:
+                        raise
+                    self._can_be_cut = False
+            if not self._can_be_cut:
+                self._found[key] = [measure_model(self._workload, blocks, num_samples)]
         return self._found[key]
 
     def overhead(self, costs: Sequence[BlockCost], num_samples: int, micro_batches: int) -> float:
         """See `Costs`. Measured for the whole model, and 0 for one that cannot be cut."""
         if micro_batches not in self._overheads:
-            sizes = min(num_samples, len(self._data.train)), micro_batches
+            sizes = min(num_samples, len(self._workload.train)), micro_batches
             self._overheads[micro_batches] = (
-                measure_overhead(self._setup, self._whole, costs, *sizes, self._free) if self._can_be_cut else 0.0
+                measure_overhead(self._workload, self._whole, costs, *sizes, self._free) if self._can_be_cut else 0.0
             )
         return self._overheads[micro_batches]
 
     def num_steps(self, batch_size: int) -> int:
         """See `Costs`."""
-        return num_steps(self._job.training, self._data, batch_size)
+        return num_steps(self._workload, batch_size)
+
+    def refusal(self, job: Job) -> str:
+        """See `Costs`."""
+        _ = self._whole  # its size is checked first
+        return self._workload.refusal(job)
 
     @cached_property
     def _whole(self) -> Blocks:
-        return open_blocks(self._job, self._data, size_check=self._size_check)
+        return self._workload.open_blocks(self._job, size_check=self._size_check)
 
     @cached_property
     def _can_be_cut(self) -> bool:
@@ -281,6 +288,8 @@ class TimedBlocks:
             whole.check_blocks(same_bits=self._job.training.reproducible)
             return len(whole.names) > 1
         except ModelError:
+            if self._job.parallel.pipeline != 1:
+                raise
             return False
 
 

@@ -13,16 +13,16 @@ from operator import attrgetter
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
-from hpctrain.data.dataset import Dataset
 from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
 from hpctrain.formatting import count, listed, size
 from hpctrain.job.describe import written
-from hpctrain.job.settings import Job, Parallel
+from hpctrain.job.settings import Job, Optimizer, Parallel
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.forecast.size_forecast import LeastMemory, least_memory, memory_alone
+from hpctrain.train.forecast.workload import SampleSizes
 from hpctrain.train.free_memory import Room, num_gpus_of
 
 _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")
@@ -54,7 +54,7 @@ def check_threads(threads: int, engine: str) -> None:
         )
 
 
-def size_check(job: Job, train: Dataset, mesh: Mesh, room: Room) -> SizeCheck:
+def size_check(job: Job, train: SampleSizes, mesh: Mesh, room: Room) -> SizeCheck:
     """The check of a job's model, which raises MemoryShortage. It depends only on its arguments, not on the rank."""
 
     def check(model: ModelSize) -> None:
@@ -64,9 +64,9 @@ def size_check(job: Job, train: Dataset, mesh: Mesh, room: Room) -> SizeCheck:
     return SizeCheck(check, _SMALL_SHARE * room.rank_bytes)
 
 
-def why_too_large(job: Job, train: Dataset, mesh: Mesh, room: Room, model: ModelSize) -> str:
+def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: ModelSize) -> str:
     """The message for a job that cannot fit into `room`; empty if it may."""
-    need = least_memory(job.training, job.parallel, job.optimizer, train, mesh, room.ranks_per_node, model)
+    need = least_memory(job.training, job.parallel, _least_optimizer(job), train, mesh, room.ranks_per_node, model)
     # A GPU reports its own shortage at once. Only torch creates the weights in host memory.
     if job.model.engine == "cupy":
         return ""
@@ -98,7 +98,7 @@ class NotTimed(MemoryShortage):
         self.model = model
 
 
-def timing_check(job: Job, train: Dataset, num_ranks: int, ranks_per_node: int, num_samples: int = 1) -> SizeCheck:
+def timing_check(job: Job, train: SampleSizes, num_ranks: int, ranks_per_node: int, num_samples: int = 1) -> SizeCheck:
     """The check before this process times micro-batches of `num_samples`; it raises NotTimed.
 
     A factory that keeps adding layers is ended with MemoryShortage as soon as these ranks could not hold them.
@@ -115,13 +115,13 @@ def timing_check(job: Job, train: Dataset, num_ranks: int, ranks_per_node: int, 
     return SizeCheck(check, min(room.rank_bytes / 16, _MOST_WEIGHTS))
 
 
-def _why_not_timed(job: Job, train: Dataset, mesh: Mesh, room: Room, model: ModelSize, num_samples: int) -> str:
+def _why_not_timed(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: ModelSize, num_samples: int) -> str:
     at_once = [model]
-    if job.model.factory and (stages := mesh.axes["pipeline"]) > 1:
+    if job.has_own_model and (stages := mesh.axes["pipeline"]) > 1:
         at_once = [ModelSize([BlockSize(model.trained // stages)], model.frozen // stages)]
-    elif not job.model.factory and (mesh.axes["data"] < mesh.size or job.parallel.strategy == "auto"):
+    elif not job.has_own_model and (mesh.axes["data"] < mesh.size or job.parallel.strategy == "auto"):
         at_once = [ModelSize([block]) for block in {*model.blocks}]
-    needed = max(memory_alone(job.training, job.optimizer, train, part, num_samples).total for part in at_once)
+    needed = max(memory_alone(job.training, _least_optimizer(job), train, part, num_samples).total for part in at_once)
     if needed > room.rank_bytes:
         return f"timing it needs at least {size(needed)} in this process, but {room}"
     is_large = model.trained + model.frozen > _MOST_WEIGHTS or len(model.blocks) > _MOST_BLOCKS
@@ -130,9 +130,11 @@ def _why_not_timed(job: Job, train: Dataset, mesh: Mesh, room: Room, model: Mode
     return ""
 
 
-def describe(job: Job, train: Dataset, model: ModelSize) -> str:
+def describe(job: Job, train: SampleSizes, model: ModelSize) -> str:
     """The settings that make a model as large as it is: "model.hidden=[100] has 7,510 weights for ..."."""
     weights = f"{'' if model.is_complete else 'more than '}{model.trained + model.frozen:,} weights"
+    if not train.num_outputs:
+        return f"{_model_settings(job)} has {weights}"
     samples = count(prod(train.sample_shape), "input") + (f" ({of})" if (of := _values(job, *_OF_SAMPLES)) else "")
     outputs = count(train.num_outputs, "output") + " (the classes of data.target)" * (train.num_outputs > 1000)
     return f"{_model_settings(job)} has {weights} for {samples} and {outputs}"
@@ -144,7 +146,7 @@ def explained(error: BaseException, job: Job, rank: int | None = None) -> BaseEx
         return error
     who = "this process" if rank is None else f"rank {rank} on {socket.gethostname()}"
     detail = f" ({text})" if (text := str(error).strip().partition("\n")[0]) else ""
-    samples = f", the samples ({values})" if (values := _values(job, *_OF_SAMPLES)) else ""
+    samples = f", the samples ({values})" if not job.has_task and (values := _values(job, *_OF_SAMPLES)) else ""
     shortage = MemoryShortage(
         f"{who} is out of memory{detail}. Make the model ({_model_settings(job)}){samples} or the batch "
         f"({_values(job, _batch_setting(job))}) smaller, use more micro-batches "
@@ -155,7 +157,14 @@ def explained(error: BaseException, job: Job, rank: int | None = None) -> BaseEx
     return shortage
 
 
+def _least_optimizer(job: Job) -> Optimizer:
+    """Without these settings a task may have an optimizer of its own, which need not have any state."""
+    return Optimizer(name="sgd") if job.has_task and job.optimizer == Optimizer() else job.optimizer
+
+
 def _model_settings(job: Job) -> str:
+    if job.has_task:
+        return _values(job, *(f"task.{key}" for key, _ in job.task))
     if job.model.factory:
         return _values(job, "model.factory", "model.options")
     return f"the {job.model.kind} with {_values(job, *_OF_MODEL)}"

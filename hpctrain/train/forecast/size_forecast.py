@@ -12,7 +12,6 @@ from math import prod
 
 import numpy as np
 
-from hpctrain.data.dataset import Dataset
 from hpctrain.formatting import size
 from hpctrain.job.settings import Optimizer, Parallel, Training
 from hpctrain.job.strategies import STRATEGY_FACTS
@@ -21,6 +20,7 @@ from hpctrain.models.model_size import BlockSize, ModelSize
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.plan import Plan, micro_batches_of
 from hpctrain.schedules.cut import BlockCost
+from hpctrain.train.forecast.workload import SampleSizes
 
 _SECONDS_OF_A_BLOCK, _SECONDS_OF_A_WEIGHT = 1e-5, 1e-9  # only their ratio matters: for the cut into stages
 
@@ -49,7 +49,7 @@ def least_memory(
     training: Training,
     parallel: Parallel,
     optimizer: Optimizer,
-    train: Dataset,
+    train: SampleSizes,
     mesh: Mesh,
     ranks_per_node: int,
     model: ModelSize,
@@ -60,8 +60,8 @@ def least_memory(
         return LeastMemory(*(num_bytes / mesh.size for num_bytes in vars(alone).values()))
     axes = mesh.axes
     facts, is_full = STRATEGY_FACTS[parallel.strategy], training.precision == "full"
-    itemsize = np.dtype(training.dtype).itemsize
-    in_model = itemsize if is_full else 2
+    itemsize = model.narrow_bytes or np.dtype(training.dtype).itemsize
+    in_model = itemsize if is_full else min(itemsize, 2)
     parts, holders = axes["pipeline"] * axes["tensor"] * axes["experts"], axes["data"] * axes["domain"]
     may_share = facts.shares_memory and parallel.gradient_sync != "replicated" and is_full
     sharing = min(holders, ranks_per_node) if may_share else 1
@@ -78,7 +78,7 @@ def least_memory(
     )
 
 
-def _activations(training: Training, parallel: Parallel, train: Dataset, mesh: Mesh, model: ModelSize) -> float:
+def _activations(training: Training, parallel: Parallel, train: SampleSizes, mesh: Mesh, model: ModelSize) -> float:
     """Numbers that a rank keeps of one micro-batch."""
     axes = mesh.axes
     replicas, stages = axes["data"] * axes["experts"], axes["pipeline"]
@@ -93,7 +93,7 @@ def _activations(training: Training, parallel: Parallel, train: Dataset, mesh: M
 
 
 def memory_alone(
-    training: Training, optimizer: Optimizer, train: Dataset, model: ModelSize, num_samples: int
+    training: Training, optimizer: Optimizer, train: SampleSizes, model: ModelSize, num_samples: int
 ) -> LeastMemory:
     """What one process needs to train the model with this number of samples at a time."""
     batch = {"batch_size": num_samples, "batch_per_rank": 0, "accumulate": 1, "reproducible": False}

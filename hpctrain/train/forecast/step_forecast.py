@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import prod
+from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.freed_memory import only_new_objects
-from hpctrain.collectives.group import Group
-from hpctrain.comm.solo import Solo
 from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.costs.strategy_of import planned_strategy
 from hpctrain.costs.timed_model import TimedModel
-from hpctrain.data.open import OpenedData
 from hpctrain.data.order import num_batches
 from hpctrain.job.settings import Job, Training
 from hpctrain.layout.mesh import Mesh
@@ -26,21 +24,14 @@ from hpctrain.parallel.divisible import Blocks, build_stage
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
-from hpctrain.train.build_model import engine_builder, open_blocks
-from hpctrain.train.engines.build_engine import import_library
-from hpctrain.train.forecast.block_costs import TimingSetup, measure_blocks, measure_model
+from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_batch, step_schedule
 from hpctrain.train.forecast.size_forecast import costs_of_shapes
 from hpctrain.train.forecast.step_overhead import measure_overhead
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.free_memory import free_bytes, num_gpus_of
-from hpctrain.train.job_data import JobData
-
-
-def timing_setup(job: Job, data: OpenedData, group: Group) -> TimingSetup:
-    """What this rank needs to time the model of a job."""
-    return TimingSetup(job.training, job.optimizer, data, group, engine_builder(job, data, group).engine_alone)
 
 
 def forecast(
@@ -79,25 +70,25 @@ def forecast(
     )
 
 
-def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> ModelTimings:
+def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
     """Time the nodes, and the blocks of the model on rank 0. All ranks; returns the same on each."""
+    world = workload.group
     ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     axes = Plan.fit(job.parallel, world.size).axes
     replicas = axes["data"] * axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, axes["pipeline"])
-    num_samples = min(largest_micro_batch(job.training, replicas, schedule), len(data.train))
+    num_samples = min(largest_micro_batch(job.training, replicas, schedule), len(workload.train))
     nodes = time_nodes(world, num_gpus_of(job.model.engine, job.run.device))
     memory = min(world.comm.gather_objects(free_bytes(job.model.engine, job.run.device, world.local_size)))
-    setup = timing_setup(job, data, world)
 
     def find() -> ModelTimings | None:
         if world.rank:
             return None
         if axes["data"] == world.size:  # the model may not define blocks; training starts with another instance
-            costs = [measure_model(setup, open_blocks(job, data), num_samples)]
+            costs = [measure_model(workload, workload.open_blocks(job), num_samples)]
         else:
-            costs = measure_blocks(setup, blocks, num_samples, schedule.splits_backward, memory)
-        overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, memory)
+            costs = measure_blocks(workload, blocks, num_samples, schedule.splits_backward, memory)
+        overhead = measure_overhead(workload, blocks, costs, num_samples, schedule.micro_batches, memory)
         return ModelTimings(num_samples, costs, overhead, nodes, memory)
 
     found = ranks.collect(find)[0]
@@ -106,16 +97,34 @@ def time_model(job: Job, data: OpenedData, blocks: Blocks, world: Group) -> Mode
 
 
 def forecast_run(
-    job: Job, data: OpenedData, num_ranks: int, blocks: Blocks, timings: ModelTimings, chunks: Sequence[range]
+    job: Job, workload: Workload, blocks: Blocks, timings: ModelTimings, chunks: Sequence[range]
 ) -> MeshStep:
-    """Predict a step of a run with `num_ranks` ranks from measured times. `chunks`: empty if the model is not cut."""
-    mesh, costs = Plan.fit(job.parallel, num_ranks), timings.costs
+    """Predict a step of a run from measured times. `chunks`: empty if the model is not cut."""
+    mesh, costs = Plan.fit(job.parallel, workload.group.size), timings.costs
     replicas = mesh.axes["data"] * mesh.axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, mesh.axes["pipeline"])
-    steps = num_steps(job.training, data, job.training.batch_per_rank * replicas or job.training.batch_size)
+    steps = num_steps(workload, job.training.batch_per_rank * replicas or job.training.batch_size)
     chunks = chunks or [range(len(costs))]
     step = forecast(job, mesh, timings.nodes, schedule, chunks, costs, timings.overhead, steps)
     return replace(step, shared_bytes=shared_bytes(job, blocks)) if mesh.axes["experts"] > 1 else step
+
+
+def forecast_on_rank_0(job: Job, workload: Workload, size_check: SizeCheck) -> MeshStep:
+    """Time a model that chooses its own cut, and predict a step. All ranks; only rank 0 creates the model."""
+    world = workload.group
+    ranks, mesh = RankGroup(world.rank, world.size, world.comm.gather_objects), Plan.fit(job.parallel, world.size)
+    num_chunks = step_schedule(job.training, job.parallel, 1, mesh.axes["pipeline"]).placement.num_chunks
+
+    def open_blocks() -> Any:
+        blocks = _blocks_of_first_rank(job, workload, mesh, size_check)
+        if num_chunks > 1:
+            blocks.check_blocks(same_bits=job.training.reproducible)
+        return blocks
+
+    blocks: Any = ranks.each(lambda: None if world.rank else open_blocks())
+    timings = time_model(job, workload, blocks)
+    chunks = ranks.collect(lambda: None if world.rank else blocks.choose_cut(num_chunks))[0]
+    return forecast_run(job, workload, blocks, timings, chunks or ())
 
 
 def shared_bytes(job: Job, blocks: Blocks) -> float:
@@ -155,56 +164,47 @@ class JobForecast:
     frozen_bytes: float = 0.0
 
 
-def num_steps(training: Training, data: OpenedData, batch_size: int) -> int:
+def num_steps(workload: Workload, batch_size: int) -> int:
     """The number of steps of the whole job."""
-    return training.max_steps or training.epochs * num_batches(len(data.train), batch_size)
+    training = workload.training
+    return training.max_steps or training.epochs * num_batches(len(workload.train), batch_size)
 
 
-def open_alone(job: Job) -> tuple[Group, OpenedData]:
-    """A group of this process alone, and the data of a job as this group reads them.
-
-    Imports the library that the job computes with.
-    """
-    import_library(job.model.engine)
-    return Group(Solo()), JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
-
-
-def forecast_job(job: Job, num_ranks: int, nodes: NodeModel) -> JobForecast:
+def forecast_job(job: Job, workload: Workload, num_ranks: int, nodes: NodeModel) -> JobForecast:
     """Time the model on this machine, and estimate a step of `num_ranks` ranks.
 
     For a model that is too large for that, only memory and traffic are estimated. One process; raises the same
     errors as the job.
     """
     mesh = Plan.fit(job.parallel, num_ranks)
-    alone, data = open_alone(job)
     replicas = mesh.axes["data"] * mesh.axes["experts"]
     # A batch ends with the data. These may be an excerpt, so each replica may have all of them.
-    batch_size = min(job.training.batch_per_rank * replicas or job.training.batch_size, replicas * len(data.train))
+    batch_size = min(job.training.batch_per_rank * replicas or job.training.batch_size, replicas * len(workload.train))
     same_batch = {"batch_size": batch_size, "batch_per_rank": 0}
     sized = job.model_copy(update={"training": job.training.model_copy(update=same_batch)})
     schedule = step_schedule(sized.training, sized.parallel, replicas, mesh.axes["pipeline"])
     num_samples = largest_micro_batch(sized.training, replicas, schedule)
-    size_check = timing_check(job, data.train, num_ranks, nodes.ranks_per_node, num_samples)
+    size_check = timing_check(job, workload.train, num_ranks, nodes.ranks_per_node, num_samples)
     with only_new_objects():  # garbage is collected after each block, and a schedule may be millions of objects
         try:
-            blocks = _blocks_of_first_rank(job, data, mesh, size_check)
+            blocks = _blocks_of_first_rank(job, workload, mesh, size_check)
         except NotTimed as reason:
-            return _from_shapes(sized, data, mesh, nodes, schedule, reason)
-        return _timed(sized, data, alone, mesh, nodes, schedule, blocks)
+            return _from_shapes(sized, workload, mesh, nodes, schedule, reason)
+        return _timed(sized, workload, mesh, nodes, schedule, blocks)
 
 
-def _blocks_of_first_rank(job: Job, data: OpenedData, mesh: Mesh, size_check: SizeCheck | None = None) -> Blocks:
+def _blocks_of_first_rank(job: Job, workload: Workload, mesh: Mesh, size_check: SizeCheck | None = None) -> Blocks:
     """The first rank has the largest part."""
     degrees = {axis: degree for axis, degree in mesh.axes.items() if axis != "data"}
-    return open_blocks(job, data, ModelAxes.of_first_rank(**degrees), size_check)
+    return workload.open_blocks(job, ModelAxes.of_first_rank(**degrees), size_check)
 
 
 def _from_shapes(
-    job: Job, data: OpenedData, mesh: Mesh, nodes: NodeModel, schedule: Schedule, reason: NotTimed
+    job: Job, workload: Workload, mesh: Mesh, nodes: NodeModel, schedule: Schedule, reason: NotTimed
 ) -> JobForecast:
     """A user's own model counts as divided evenly."""
     model, num_chunks, batch_size = reason.model, schedule.placement.num_chunks, job.training.batch_size
-    blocks = None if job.model.factory else _blocks_of_first_rank(job, data, mesh)
+    blocks = None if job.has_own_model else _blocks_of_first_rank(job, workload, mesh)
     num_weights = blocks.num_weights if blocks else [model.trained // (num_chunks * mesh.axes["tensor"])] * num_chunks
     num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     costs = costs_of_shapes(job.training, job.optimizer, mesh, model, num_weights, num_samples)
@@ -214,7 +214,7 @@ def _from_shapes(
         cut = job.parallel.cut
         starts = fastest_cut(costs, schedule, lambda num_bytes: 0.0, free) if cut == "auto" else cut
     chunks = chunk_ranges(len(costs), starts, num_chunks)
-    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(job.training, data, batch_size))
+    step = forecast(job, mesh, nodes, schedule, chunks, costs, 0.0, num_steps(workload, batch_size))
     if blocks and mesh.axes["experts"] > 1:
         step = replace(step, shared_bytes=shared_bytes(job, blocks))
     frozen = model.frozen * np.dtype(job.training.dtype).itemsize / (mesh.axes["pipeline"] * mesh.axes["tensor"])
@@ -222,27 +222,26 @@ def _from_shapes(
 
 
 def _timed(
-    job: Job, data: OpenedData, alone: Group, mesh: Mesh, nodes: NodeModel, schedule: Schedule, blocks: Blocks
+    job: Job, workload: Workload, mesh: Mesh, nodes: NodeModel, schedule: Schedule, blocks: Blocks
 ) -> JobForecast:
-    setup = timing_setup(job, data, alone)
     num_ranks, stages, batch_size = mesh.size, mesh.axes["pipeline"], job.training.batch_size
     free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
-    steps = num_steps(job.training, data, batch_size)
+    steps = num_steps(workload, batch_size)
     num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     if mesh.axes["data"] == num_ranks:
-        costs = [measure_model(setup, blocks, num_samples)]
-        overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, free)
+        costs = [measure_model(workload, blocks, num_samples)]
+        overhead = measure_overhead(workload, blocks, costs, num_samples, schedule.micro_batches, free)
         step = forecast(job, mesh, nodes, schedule, [range(1)], costs, overhead, steps)
         return JobForecast(step, None, batch_size, free)
 
     if stages > 1:
         blocks.check_blocks(same_bits=job.training.reproducible)
-    costs = measure_blocks(setup, blocks, num_samples, schedule.splits_backward, free)
+    costs = measure_blocks(workload, blocks, num_samples, schedule.splits_backward, free)
     starts = job.parallel.cut
     if starts == "auto":
         starts = fastest_cut(costs, schedule, nodes.between_stages(mesh).seconds, free)
     chunks = chunk_ranges(len(costs), starts, schedule.placement.num_chunks)
-    overhead = measure_overhead(setup, blocks, costs, num_samples, schedule.micro_batches, free)
+    overhead = measure_overhead(workload, blocks, costs, num_samples, schedule.micro_batches, free)
     asked = forecast(job, mesh, nodes, schedule, chunks, costs, overhead, steps)
     if mesh.axes["experts"] > 1:
         asked = replace(asked, shared_bytes=shared_bytes(job, blocks))
@@ -251,14 +250,14 @@ def _timed(
             # raises an error if it is impossible
             build_stage(blocks, {chunk: chunks[chunk] for chunk in schedule.placement.chunks_of(stage)})
 
-    blocks, one_stage = open_blocks(job, data), step_schedule(job.training, job.parallel, num_ranks, 1)
+    blocks, one_stage = workload.open_blocks(job), step_schedule(job.training, job.parallel, num_ranks, 1)
     num_samples = largest_micro_batch(job.training, num_ranks, one_stage)
     whole = (
-        [measure_model(setup, blocks, num_samples)]  # a whole model need not define blocks
-        if job.model.factory and stages == 1
-        else measure_blocks(setup, blocks, num_samples, False, free)
+        [measure_model(workload, blocks, num_samples)]  # a whole model need not define blocks
+        if job.has_own_model and stages == 1
+        else measure_blocks(workload, blocks, num_samples, False, free)
     )
     every_rank = Mesh({"pipeline": 1, "data": num_ranks, "tensor": 1})
-    overhead = measure_overhead(setup, blocks, whole, num_samples, one_stage.micro_batches, free)
+    overhead = measure_overhead(workload, blocks, whole, num_samples, one_stage.micro_batches, free)
     plain = forecast(job, every_rank, nodes, one_stage, [range(len(whole))], whole, overhead, steps)
     return JobForecast(asked, plain, batch_size, free)

@@ -11,8 +11,8 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.schedules.cut import BlockCost
-from hpctrain.train.build_model import first_samples
-from hpctrain.train.forecast.block_costs import TimingSetup, median_seconds
+from hpctrain.train.forecast.block_costs import median_seconds
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.step import train_step
 from hpctrain.train.votes import Votes
 
@@ -24,7 +24,7 @@ _FEW_STEPS, _MOST_SECONDS = 2, 0.5  # for gradients that are summed for each pas
 
 @freeing_everything()
 def measure_overhead(
-    setup: TimingSetup,
+    workload: Workload,
     blocks: Blocks,
     costs: Sequence[BlockCost],
     num_samples: int,
@@ -38,21 +38,21 @@ def measure_overhead(
     than `free_bytes`, and for models that compute in 16 bits.
 
     Args:
-        setup, blocks: as for `measure_blocks`.
+        workload, blocks: as for `measure_blocks`.
         costs: of the blocks, for a micro-batch.
         num_samples: of a micro-batch.
         micro_batches: of a step.
         free_bytes: memory that this rank may use.
     """
-    num_timed, in_order = min(num_samples, _SAMPLES), setup.training.reproducible
+    num_timed, in_order = min(num_samples, _SAMPLES), workload.training.reproducible
     seconds = sum(its.seconds * micro_batches * num_timed / num_samples + its.update for its in costs)
     is_long = seconds > (_MOST_SECONDS if in_order else _LONG_SECONDS)
     is_large = 2 * sum(its.kept_bytes(1) for its in costs) > free_bytes  # a user's own model is copied
-    if is_long or is_large or setup.training.precision != "full":
+    if is_long or is_large or workload.training.precision != "full":
         return 0.0
-    engine = setup.build_engine(partial(blocks.build_copy, None, lambda exchange: None))
+    engine = workload.engine_alone(partial(blocks.build_copy, None, lambda exchange: None))
     engine.prepare_backward(micro_batches, False)
-    batch = first_samples(setup.data, micro_batches * num_timed, blocks)
+    batch = workload.first_samples(micro_batches * num_timed, blocks)
     outputs = engine.forward(batch.split(micro_batches)[0]).outputs
 
     def bare_step() -> None:
@@ -64,7 +64,7 @@ def measure_overhead(
 
     repeats = _STEPS if seconds <= _LONG_SECONDS else _FEW_STEPS
     bare = median_seconds(bare_step, repeats, outputs)
-    alone = setup.group.alone()
+    alone = workload.group.alone()
     plan = Plan.build(
         alone,
         engine.model,
@@ -77,7 +77,7 @@ def measure_overhead(
         engine.model,
         engine.optimizer,
         read_gradients=False,
-        clip_norm=setup.training.clip_norm,
+        clip_norm=workload.training.clip_norm,
         warn=lambda text: None,
     )
     timer = StepTimer(alone.traffic)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import isqrt
 from typing import Any
@@ -28,11 +28,13 @@ class Candidates:
     Attributes:
         job: a job whose `parallel.strategy` is "auto".
         num_ranks, ranks_per_node: of the world.
+        refusal: why the task cannot be trained as a candidate says; see `Workload`.
     """
 
     job: Job
     num_ranks: int
     ranks_per_node: int
+    refusal: Callable[[Job], str] = lambda job: ""
 
     def on_its_mesh(self) -> list[Job]:
         """The candidates on the mesh that the job has with a fixed strategy, the simplest first.
@@ -51,7 +53,7 @@ class Candidates:
             for its in facts.candidates
             if facts.is_exact or parallel.allow_approximate
         ]
-        found = {str(its.parallel): its for its in map(self._filled, fillings) if not _refuses(its, reasons)}
+        found = {str(its.parallel): its for its in map(self._filled, fillings) if self._allows(its, reasons)}
         if not found:
             more = "" if parallel.allow_approximate else "; parallel.allow_approximate=true adds more"
             raise SettingsError(f"parallel.strategy=auto found no strategy for the other settings: {reasons[0]}{more}")
@@ -66,7 +68,7 @@ class Candidates:
         job, own = self.job, Plan.fit(self.job.parallel, self.num_ranks)
         if job.training.batch_per_rank or job.schedule.scale_lr != "none":
             return
-        sharing = _divisors(self.num_ranks) if not job.model.factory else [1]  # a user's own model may not support it
+        sharing = _divisors(self.num_ranks) if not job.has_own_model else [1]  # a user's own model may not support it
         for tensor, domain in (*((its, 1) for its in sharing), *((1, its) for its in sharing[1:])):
             for stages in _divisors(self.num_ranks // (tensor * domain)):
                 axes = {"tensor": tensor, "domain": domain, "pipeline": stages}
@@ -78,7 +80,7 @@ class Candidates:
                 asked = (mesh.axes["tensor"], mesh.axes["domain"], mesh.axes["pipeline"])
                 is_new = asked == (tensor, domain, stages) and mesh != own
                 is_near = domain <= self.ranks_per_node and tensor <= max(self.ranks_per_node, _MOST_PARTS)
-                if is_new and is_near and stages <= min(most_stages, STAGES) and not _refuses(its, []):
+                if is_new and is_near and stages <= min(most_stages, STAGES) and self._allows(its, []):
                     samples = job.training.batch_size // mesh.axes["data"]
                     if stages == 1 or samples >= micro_batches_of(its.parallel, stages):
                         yield its
@@ -88,8 +90,15 @@ class Candidates:
         if "schedule" not in self.job.parallel.model_fields_set:
             for schedule in _SCHEDULES:
                 its = _with(job, {"schedule": schedule})
-                if not _refuses(its, []):
+                if self._allows(its, []):
                     yield its
+
+    def _allows(self, job: Job, reasons: list[str]) -> bool:
+        if _refuses(job, reasons):
+            return False
+        if reason := self.refusal(job):
+            reasons.append(reason)
+        return not reason
 
     def _filled(self, filling: Mapping[str, Any]) -> Job:
         given = self.job.parallel.model_fields_set - {"strategy"}

@@ -28,6 +28,8 @@ class TaskSamples:
     reader: SampleReader
     length: int
     held: None = None
+    sample_shape: tuple[int, ...] = ()  # unknown, like the next: see `SampleSizes`
+    num_outputs: int = 0
 
     def __len__(self) -> int:
         return self.length
@@ -41,10 +43,14 @@ class TaskSamples:
         (data,) = self.reader.read_here(SampleRequest([ids], epoch)) if len(ids) else (None,)
         return TaskBatch(None, data, ids, global_size, epoch, index, samples=self)
 
+    def first(self, num_samples: int) -> TaskBatch:
+        """The first samples, which are repeated if there are too few."""
+        return self.batch(np.arange(num_samples) % self.length, num_samples)
+
     @cached_property
     def example(self) -> TaskBatch:
         """The first two samples; the first one twice, if there is no other."""
-        return self.batch(np.arange(2) % self.length, 2)
+        return self.first(2)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -11,27 +12,25 @@ import torch
 from hpctrain.collectives.group import Group
 from hpctrain.data.order import num_batches
 from hpctrain.errors import DataError, ModelError
-from hpctrain.job.settings import Job, Optimizer
+from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
-from hpctrain.nn.torch_dropout import replace_dropout
-from hpctrain.nn.torch_transformer import mark_tables
-from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
+from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
-from hpctrain.run.stateful import seed_generator
-from hpctrain.tracing.torch_deferred_init import deferred_init, standing_in
-from hpctrain.tracing.torch_pytree import call_with, is_tensor
+from hpctrain.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
+from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
-from hpctrain.train.task import Callback, Task, overrides
+from hpctrain.train.task import Callback, Task
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, TaskLoader, TaskSamples
-from hpctrain.train.tasks.torch_task_engine import TaskEngine, evaluation_mode, on_device, upcast
-from hpctrain.train.tasks.torch_terms import LossTerms
+from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
+from hpctrain.train.tasks.torch_task_model import create_module, optimizer_of, seeded, try_out
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -61,15 +60,24 @@ class UserTask:
         self._data = data  # type: ignore[assignment]
         return data
 
+    def workload(self, job: Job, data: TaskData) -> AbstractContextManager[Workload]:
+        """See `JobTask`."""
+        from hpctrain.train.tasks.torch_task_workload import task_workload
+
+        return task_workload(self._task, job, data.train, self._run.world)
+
     def divide(self, job: Job, data: TaskData, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
         """Also loads the model, the optimizers and the callbacks, if the run is continued."""
         run, task, ranks = self._run, self._task, self._ranks
         prepare = partial(on_device, device=self._device, in_float64=job.training.dtype == "float64")
         is_divided = mesh.axes["pipeline"] * mesh.axes["tensor"] > 1
-        module = ranks.each(lambda: create_module(task, job, self._device, deferred=is_divided))
+        fits = size_check(job, data.train, mesh, agreed_room(job.parallel, run.world))
+        if expected is None and job.run.forecast:
+            expected = self._forecast(job, data, fits)
+        module = ranks.each(lambda: create_module(task, job, self._device, deferred=is_divided, size_check=fits))
         example = ranks.each(lambda: prepare(data.train.example.targets))
         terms = ranks.each(lambda: try_out(task, module, example))
-        optimizer, base_lr = ranks.each(lambda: _optimizer_of(task, module, job.optimizer))
+        optimizer, base_lr = ranks.each(lambda: optimizer_of(task, module, job.optimizer))
         check_lr_factors(job.optimizer.lr_factors, module, ranks)
         inputs = ranks.each(lambda: task.inputs(example) if is_divided or mesh.axes["domain"] > 1 else ())
         accumulate = num_accumulated(job.training, run.world.size, len(data.train))
@@ -119,6 +127,13 @@ class UserTask:
             callbacks=callbacks,
         )
 
+    def _forecast(self, job: Job, data: TaskData, fits: SizeCheck) -> MeshStep:
+        """Of a step, with the cut that `distribute` will choose."""
+        from hpctrain.train.forecast.step_forecast import forecast_on_rank_0
+
+        with self.workload(job, data) as workload:
+            return forecast_on_rank_0(job, workload, fits)
+
     def _track(self, module: Any, optimizer: Any, callbacks: Sequence[Callback], *, keeps_options: bool) -> None:
         """`keeps_options`: those of the optimizers are the ones of this start, which may have other settings."""
         groups = [group for one in one_or_more(optimizer) for group in one.param_groups]
@@ -131,58 +146,6 @@ class UserTask:
             name = type(callback).__name__
             others[name if name not in others else f"{name}_{len(others)}"] = callback
         self._run.tracked.add({name: thing for name, thing in others.items() if hasattr(thing, "state_dict")})
-
-
-def seeded(seed: int, make: Callable[[], Any]) -> Any:
-    """The result of `make`, which draws the same random numbers on all ranks."""
-    for name in ("python", "numpy", "torch"):
-        seed_generator(name, seed)
-    return make()
-
-
-def create_module(task: Task, job: Job, device: torch.device, *, deferred: bool) -> torch.nn.Module:
-    """The whole model in training mode. `deferred`: if possible, its large weights get no memory yet."""
-    in_float64 = job.training.dtype == "float64"
-    can_wait = deferred and device.type == "cpu" and not in_float64
-    module = seeded(job.run.seed, partial(deferred_init, task.model) if can_wait else task.model)
-    if not isinstance(module, torch.nn.Module):
-        raise ModelError(f"model() of the task {type(task).__name__} returned a {type(module).__name__}, not a module")
-    if not any(parameter.requires_grad for parameter in module.parameters()):
-        raise ModelError(f"the model of the task {type(task).__name__} has nothing to train: it is frozen, or empty")
-    replace_dropout(module, job.run.seed)
-    mark_tables(module)
-    if not can_wait:
-        module.to(device, torch.float64 if in_float64 else None)
-    return module if module.training else module.train()  # as from_pretrained() returns it
-
-
-def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
-    """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
-    has_step = overrides(task, "step")
-    with standing_in(module), evaluation_mode(module), torch.set_grad_enabled(has_step):
-        outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
-        return LossTerms(task, upcast(outputs), example, 2)
-
-
-def _optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tuple[Any, float]:
-    """One or several, and the learning rate that the schedule scales; each group has its factor of that."""
-    optimizer = task.optimizer(module)
-    if optimizer is None:
-        optimizer = build_torch_optimizer(
-            settings, [weights for weights in module.parameters() if weights.requires_grad]
-        )
-        set_lr_factors(optimizer, settings.lr_factors, [*module.named_parameters()])
-        return optimizer, settings.lr
-    if not all(isinstance(one, torch.optim.Optimizer) for one in one_or_more(optimizer)):
-        raise ModelError(
-            f"optimizer() of the task {type(task).__name__} must return a torch optimizer, or a list of them; return a "
-            "scheduler from schedule(self, optimizer, total_steps)"
-        )
-    groups = [group for one in one_or_more(optimizer) for group in one.param_groups]
-    base = next((float(group["lr"]) for group in groups if group["lr"]), 1.0)
-    for group in groups:
-        group["lr_factor"] = float(group["lr"]) / base
-    return optimizer, base
 
 
 class SchedulerSteps(Callback):

@@ -12,7 +12,7 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.axes import ModelAxes
-from hpctrain.train.build_model import open_blocks
+from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.forecast.node_model import time_nodes
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, cut_model
 from hpctrain.train.forecast.step_forecast import forecast_run, time_model, timed_model
@@ -23,14 +23,15 @@ MLP = ("model.kind=mlp", "model.hidden=[30, 20, 10]", "model.engine=numpy")  # 1
 def cut_by(group: Group, *settings: str, before: dict[str, Any] | None = None) -> ModelInChunks | None:
     job = load_job(None, [*MLP, *settings])
     data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
-    blocks = open_blocks(job, data)
+    workload = BuiltInWorkload(job, data, group)
+    blocks = workload.open_blocks(job)
     return cut_model(
         job.training,
         job.parallel,
         blocks,
         group,
         before or {},
-        lambda: time_model(job, data, blocks, group),
+        lambda: time_model(job, workload, blocks),
     )
 
 
@@ -80,10 +81,13 @@ def test_links_are_timed_where_there_are_some(group: Group) -> None:
 def test_a_model_that_is_not_cut_can_be_timed_too(group: Group, axis: str, num_blocks: int) -> None:
     job = load_job(None, [*MLP, f"parallel.{axis}={group.size}"])
     data = open_data(job.data, dtype="float32", rank=0, size=1, gather=lambda value: [value])
-    blocks = open_blocks(job, data, ModelAxes(tensor=TensorAxis(group.rank, group.size)) if axis == "tensor" else None)
-    timings = time_model(job, data, blocks, group)
+    workload = BuiltInWorkload(job, data, group)
+    blocks = workload.open_blocks(
+        job, ModelAxes(tensor=TensorAxis(group.rank, group.size)) if axis == "tensor" else None
+    )
+    timings = time_model(job, workload, blocks)
     assert group.comm.gather_objects(timings) == [timings] * group.size
-    step = forecast_run(job, data, group.size, blocks, timings, ())
+    step = forecast_run(job, workload, blocks, timings, ())
     assert 0 < step.interval[0] < step.seconds < step.interval[1]
     assert (step.exchange_seconds > 0) == (axis == "tensor")
     kept = timed_model(job.training, step, num_nodes=1)

@@ -20,11 +20,11 @@ from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks
+from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.torch_user_module import UserModule
-from hpctrain.train.build_model import first_samples, open_blocks
+from hpctrain.train.build_model import BuiltInWorkload, create_model, first_samples
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import measure_blocks, median_seconds
-from hpctrain.train.forecast.step_forecast import timing_setup
 from hpctrain.train.forecast.step_overhead import measure_overhead
 
 
@@ -63,8 +63,8 @@ def test_a_rank_that_holds_no_samples_times_others(digits: OpenedData) -> None:
 def test_bytes_are_those_of_a_micro_batch(digits: OpenedData, engine: str, splits_backward: bool) -> None:
     settings = ["model.kind=mlp", "model.hidden=[100, 50]", "model.dropout=0", "optimizer.name=adam"]
     job = load_job(None, [*settings, f"model.engine={engine}"])
-    blocks = OneByOne(open_blocks(job, digits))
-    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), blocks, 3, splits_backward)
+    blocks = OneByOne(create_model(job, digits))
+    costs = measure_blocks(BuiltInWorkload(job, digits, Group(Solo())), blocks, 3, splits_backward)
     widths = [64, 100, 100, 100, 50, 50, 50, 10]  # after flatten, linear, relu, dropout, linear, relu, dropout, linear
     assert [its.output_bytes for its in costs] == [3 * width * 4 for width in widths]
     weights = [0, 65 * 100, 0, 0, 101 * 50, 0, 0, 51 * 10]
@@ -81,7 +81,10 @@ def test_a_rank_that_shares_out_layers_has_the_costs_of_its_part(digits: OpenedD
     """The second layer takes 50 of 100 features, and its outputs are summed; the first one gives no gradient."""
     job = load_job(None, ["model.kind=mlp", "model.hidden=[100, 50]", "model.dropout=0", f"model.engine={engine}"])
     costs = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(tensor=2)), 3, False
+        BuiltInWorkload(job, digits, Group(Solo())),
+        split_model(create_model(job, digits), ModelAxes.of_first_rank(tensor=2)),
+        3,
+        False,
     )
     assert [its.weight_bytes for its in costs] == [4 * its for its in (0, 65 * 50, 0, 0, 51 * 50, 0, 0, 50 * 5 + 10)]
     sums = {number: its.exchanges for number, its in enumerate(costs) if any(its.exchanges)}
@@ -96,9 +99,12 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
     """Of 8 rows it has 4, and exchanges them for one of two samples, 3 channels of 2 by 2, before the last layer."""
     model = ["model.kind=cnn", "model.channels=[3, 3]", "model.hidden=[]", "model.norm=image", f"model.engine={engine}"]
     job = load_job(None, model)
-    whole = measure_blocks(timing_setup(job, digits, Group(Solo())), open_blocks(job, digits), 2, False)
+    whole = measure_blocks(BuiltInWorkload(job, digits, Group(Solo())), create_model(job, digits), 2, False)
     costs = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(domain=2)), 2, False
+        BuiltInWorkload(job, digits, Group(Solo())),
+        split_model(create_model(job, digits), ModelAxes.of_first_rank(domain=2)),
+        2,
+        False,
     )
     assert [its.weight_bytes for its in costs] == [its.weight_bytes for its in whole]
     assert sum(its.saved_bytes for its in costs) < 0.7 * sum(its.saved_bytes for its in whole)
@@ -106,7 +112,10 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
     sums, rows = (Sum("domain", 2 * 4),) * 2, (AllToAll("domain", 2 * 3 * 1 * 2 * 4),)
     found = [its.exchanges for its in costs if any(its.exchanges)]
     channels = measure_blocks(
-        timing_setup(job, digits, Group(Solo())), open_blocks(job, digits, ModelAxes.of_first_rank(tensor=2)), 2, False
+        BuiltInWorkload(job, digits, Group(Solo())),
+        split_model(create_model(job, digits), ModelAxes.of_first_rank(tensor=2)),
+        2,
+        False,
     )
     assert not any(isinstance(each, Borders) for its in channels for each in chain(*its.exchanges))
     assert found == [(first, ()), (sums, sums), (second, second), (sums, sums), (rows, rows)]
@@ -115,7 +124,7 @@ def test_a_rank_that_shares_out_images_has_the_costs_of_its_rows(digits: OpenedD
 def test_blocks_that_compute_in_16_bits_are_timed_in_them(digits: OpenedData) -> None:
     settings = ["model.kind=mlp", "model.hidden=[100]", "model.dropout=0", "training.precision=bf16_mixed"]
     job = load_job(None, settings)
-    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), open_blocks(job, digits), 3, False)
+    costs = measure_blocks(BuiltInWorkload(job, digits, Group(Solo())), create_model(job, digits), 3, False)
     assert [its.output_bytes for its in costs] == [3 * width * 2 for width in (64, 100, 100, 100, 10)]
 
 
@@ -125,7 +134,7 @@ def test_a_module_of_the_users_own_stays_as_it_is(digits: OpenedData, settings: 
     module = torch.nn.Sequential(torch.nn.Flatten(), layers, torch.nn.Linear(20, 10))
     before = {name: its.detach().clone() for name, its in module.named_parameters()}
     job = load_job(None, ["optimizer.name=adam", *settings])
-    costs = measure_blocks(timing_setup(job, digits, Group(Solo())), UserModule(module), 3, splits_backward=True)
+    costs = measure_blocks(BuiltInWorkload(job, digits, Group(Solo())), UserModule(module), 3, splits_backward=True)
     assert len(costs) == 3
     for name, its in module.named_parameters():
         assert its.grad is None
@@ -139,8 +148,8 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
     digits: OpenedData, engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", f"model.engine={engine}"])
-    blocks, alone = open_blocks(job, digits), Group(Solo())
-    costs = measure_blocks(timing_setup(job, digits, alone), blocks, 3, False)
+    blocks, alone = create_model(job, digits), Group(Solo())
+    costs = measure_blocks(BuiltInWorkload(job, digits, alone), blocks, 3, False)
     quick = [replace(its, forward=0.0, backward_input=0.0, backward_weight=0.0, update=0.0) for its in costs]
     seconds = iter([0.25, 1.0])  # of the passes and the update, then of the whole step
 
@@ -149,9 +158,11 @@ def test_what_a_step_takes_besides_is_timed_where_that_is_quick(
         return next(seconds)
 
     monkeypatch.setattr("hpctrain.train.forecast.step_overhead.median_seconds", run_once)
-    assert measure_overhead(timing_setup(job, digits, alone), blocks, quick, 3, 2, 1e9) == 0.75
-    assert measure_overhead(timing_setup(job, digits, alone), blocks, quick, 3, 2, 1e3) == 0
-    assert measure_overhead(timing_setup(job, digits, alone), blocks, [replace(costs[0], forward=1.0)], 3, 2, 1e9) == 0
+    assert measure_overhead(BuiltInWorkload(job, digits, alone), blocks, quick, 3, 2, 1e9) == 0.75
+    assert measure_overhead(BuiltInWorkload(job, digits, alone), blocks, quick, 3, 2, 1e3) == 0
+    assert (
+        measure_overhead(BuiltInWorkload(job, digits, alone), blocks, [replace(costs[0], forward=1.0)], 3, 2, 1e9) == 0
+    )
 
 
 def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
@@ -159,10 +170,10 @@ def test_the_overhead_of_a_step_with_many_samples_is_timed_with_few(
 ) -> None:
     """Else meshes with long passes got none, or the noise of these passes."""
     job = load_job(None, ["model.kind=mlp", "model.hidden=[20]", "model.engine=numpy"])
-    blocks, alone, sizes = open_blocks(job, digits), Group(Solo()), set()
-    long = replace(measure_blocks(timing_setup(job, digits, alone), blocks, 3, False)[0], forward=1.0, update=0.0)
+    blocks, alone, sizes = create_model(job, digits), Group(Solo()), set()
+    long = replace(measure_blocks(BuiltInWorkload(job, digits, alone), blocks, 3, False)[0], forward=1.0, update=0.0)
     monkeypatch.setattr(step_overhead, "train_step", lambda engine, distribution, batch, *_: sizes.add(len(batch.ids)))
-    measure_overhead(timing_setup(job, digits, alone), blocks, [long], 1000, 3, 1e9)
+    measure_overhead(BuiltInWorkload(job, digits, alone), blocks, [long], 1000, 3, 1e9)
     assert sizes == {3 * 2}
 
 

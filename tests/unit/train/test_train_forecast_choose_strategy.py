@@ -55,6 +55,9 @@ class Given:
     def num_steps(self, batch_size: int) -> int:
         return 100
 
+    def refusal(self, job: object) -> str:
+        return ""
+
 
 def chosen(
     *settings: str, between: Link = FAST, nodes: int = 1, costs: Given | None = None, free: float = inf, ranks: int = 4

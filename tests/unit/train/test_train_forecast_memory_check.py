@@ -15,10 +15,9 @@ from hpctrain.models.build import built_in_size
 from hpctrain.models.factory import call_factory
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
-from hpctrain.train.build_model import engine_builder, first_samples, open_blocks
+from hpctrain.train.build_trainer import workload_alone
 from hpctrain.train.forecast.memory_check import explained, why_too_large
 from hpctrain.train.forecast.size_forecast import least_memory
-from hpctrain.train.forecast.step_forecast import open_alone
 from hpctrain.train.free_memory import Room
 
 TEXT = "data.source=text data.context=8 model.width=8 data.path=" + __file__
@@ -39,7 +38,8 @@ BILLION = ModelSize([BlockSize(10**9)])
 
 @pytest.fixture(scope="module")
 def train() -> Any:
-    return open_alone(load_job(None, MLP))[1].train
+    with workload_alone(load_job(None, MLP)) as workload:
+        return workload.train
 
 
 @pytest.mark.parametrize("engine", ["numpy", "torch"])
@@ -47,9 +47,10 @@ def train() -> Any:
 def test_sizes_from_shapes_are_those_of_the_real_model(kind: str, engine: str, tmp_path: Any) -> None:
     (tmp_path / "job.toml").touch()
     job = load_job(tmp_path / "job.toml", [*kind.split(), f"model.engine={engine}", "run.device=cpu"])
-    group, data = open_alone(job)
-    size = built_in_size(job.model, data.train.sample_shape, data.train.num_outputs)
-    real, batch = engine_builder(job, data, group).engine_alone(open_blocks(job, data).build), first_samples(data, 4)
+    with workload_alone(job) as workload:
+        size = built_in_size(job.model, workload.train.sample_shape, workload.train.num_outputs)
+        blocks = workload.open_blocks(job)
+        real, batch = workload.engine_alone(blocks.build), workload.first_samples(4, blocks)
     assert size.trained == real.num_weights
     assert 4 * 4 * size.blocks[-1].outputs == real.forward(batch).outputs.nbytes
     saved = real.saved_bytes(lambda: real.forward(batch))

@@ -1,0 +1,82 @@
+"""Creates the model and the optimizers of a `hpctrain.Task`, for training and for forecasts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.job.settings import Job, Optimizer
+from hpctrain.models.model_size import SizeCheck
+from hpctrain.models.torch_weight_count import checked_model
+from hpctrain.nn.torch_dropout import replace_dropout
+from hpctrain.nn.torch_transformer import mark_tables
+from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
+from hpctrain.parallel.trainable import one_or_more
+from hpctrain.run.stateful import seed_generator
+from hpctrain.tracing.torch_deferred_init import deferred_init, standing_in
+from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
+from hpctrain.train.tasks.torch_terms import LossTerms
+
+
+def seeded(seed: int, make: Callable[[], Any]) -> Any:
+    """The result of `make`, which draws the same random numbers on all ranks."""
+    for name in ("python", "numpy", "torch"):
+        seed_generator(name, seed)
+    return make()
+
+
+def create_module(
+    task: Task, job: Job, device: torch.device, *, deferred: bool, size_check: SizeCheck | None = None
+) -> torch.nn.Module:
+    """The whole model in training mode. `deferred`: if possible, its large weights get no memory yet.
+
+    `size_check`: see `torch_weight_count`.
+    """
+    in_float64 = job.training.dtype == "float64"
+    can_wait = deferred and device.type == "cpu" and not in_float64
+    make = partial(deferred_init, task.model) if can_wait else task.model
+    module = seeded(job.run.seed, partial(checked_model, make, task.model, size_check) if size_check else make)
+    if not isinstance(module, torch.nn.Module):
+        raise ModelError(f"model() of the task {type(task).__name__} returned a {type(module).__name__}, not a module")
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        raise ModelError(f"the model of the task {type(task).__name__} has nothing to train: it is frozen, or empty")
+    replace_dropout(module, job.run.seed)
+    mark_tables(module)
+    if not can_wait:
+        module.to(device, torch.float64 if in_float64 else None)
+    return module if module.training else module.train()  # as from_pretrained() returns it
+
+
+def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
+    """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
+    has_step = overrides(task, "step")
+    with standing_in(module), evaluation_mode(module), torch.set_grad_enabled(has_step):
+        outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
+        return LossTerms(task, upcast(outputs), example, 2)
+
+
+def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tuple[Any, float]:
+    """One or several, and the learning rate that the schedule scales; each group has its factor of that."""
+    optimizer = task.optimizer(module)
+    if optimizer is None:
+        optimizer = build_torch_optimizer(
+            settings, [weights for weights in module.parameters() if weights.requires_grad]
+        )
+        set_lr_factors(optimizer, settings.lr_factors, [*module.named_parameters()])
+        return optimizer, settings.lr
+    if not all(isinstance(one, torch.optim.Optimizer) for one in one_or_more(optimizer)):
+        raise ModelError(
+            f"optimizer() of the task {type(task).__name__} must return a torch optimizer, or a list of them; return a "
+            "scheduler from schedule(self, optimizer, total_steps)"
+        )
+    groups = [group for one in one_or_more(optimizer) for group in one.param_groups]
+    base = next((float(group["lr"]) for group in groups if group["lr"]), 1.0)
+    for group in groups:
+        group["lr_factor"] = float(group["lr"]) / base
+    return optimizer, base
