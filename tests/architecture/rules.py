@@ -94,7 +94,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
     *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
-    *("train.preflight", "train.forecast.memory_check"),  # check one, and name its settings in messages
+    *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload", "train.tasks.torch_task_model"),  # create its model
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
