@@ -74,7 +74,8 @@ def _print_each(path: Path, check: Callable[[Checkpoint], object], good: str) ->
         try:
             checkpoint = Checkpoint(storage, name)
             check(checkpoint)
-            by = f"{checkpoint.state.get('strategy', '')}, {checkpoint.state.get('world_size', '?')} ranks"
+            ranks = f"{checkpoint.state.get('world_size', '?')} ranks"
+            by = ", ".join(filter(None, [f"{checkpoint.state.get('strategy', '')}", ranks]))
             rows.append((f"{checkpoint.step}", checkpoint.written, f"{checkpoint.num_bytes:,}", by, good))
         except CheckpointError as error:
             rows.append((manifest.step_of(name), "", "", "", "DAMAGED"))
@@ -89,7 +90,8 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
-        say(f"  {name:<13}  {value}")
+        is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
+        say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
     rows = [
         (name, its.dtype, " x ".join(map(str, its.shape)) or "a number", f"{its.num_bytes:,}", f"{len(its.parts)}")
         for name, its in checkpoint.arrays.items()

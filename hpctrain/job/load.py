@@ -31,16 +31,16 @@ def load_job(path: str | Path | None = None, overrides: Sequence[str] = ()) -> J
     return job_of(JobSource(None if path is None else Path(path), overrides))
 
 
-def job_of(source: JobSource) -> Job:
-    """The job of a source; see `load_job`."""
-    job, problems = validate(source)
+def job_of(source: JobSource, *, is_complete: bool = True) -> Job:
+    """The job of a source; see `load_job`. If it is not complete, each setting is only checked by itself."""
+    job, problems = validate(source, is_complete=is_complete)
     if problems or source.unreadable:
         lines = [f"{source.place(*problem.keys)}: {problem.text}" for problem in problems]
         raise settings_error([*source.unreadable, *lines])
     return job
 
 
-def validate(source: JobSource) -> tuple[Job, list[Problem]]:
+def validate(source: JobSource, *, is_complete: bool = True) -> tuple[Job, list[Problem]]:
     """The job of a source, with defaults instead of invalid values, and all its problems."""
     problems = list(_unknown(source.tables))
     known = {
@@ -54,7 +54,8 @@ def validate(source: JobSource) -> tuple[Job, list[Problem]]:
         problems += wrong
     job = Job.model_validate(values)
     blamed = {key for problem in problems for key in problem.keys}
-    problems += [problem for problem in check(job) if not blamed & set(problem.keys)]
+    if is_complete:
+        problems += [problem for problem in check(job) if not blamed & set(problem.keys)]
     return job, problems
 
 

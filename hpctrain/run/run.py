@@ -29,7 +29,6 @@ from hpctrain.job.describe import written
 from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import RunSettings, script_settings
 from hpctrain.launch.cores import set_threads
-from hpctrain.launch.environment import given_settings
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
 from hpctrain.launch.world import World, joined_world
@@ -40,6 +39,7 @@ from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_check
 from hpctrain.run.device import describe_device, use_torch_device
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_numbers
+from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.build import reporters_of
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
@@ -162,7 +162,8 @@ class Run:
     def _join_as_script(self) -> None:
         world = joined_world()
         self.session = Session(world)
-        settings = world.ranks.collect(lambda: script_settings([*self._overrides, *given_settings()]))[0]
+        own = self._overrides
+        settings = world.ranks.collect(lambda: script_settings([*own, *outer_settings(own)]))[0]
         world.ranks.each(lambda: check_installed(settings.run.metrics_to if world.group.rank == 0 else ()))
         if settings.run.threads:
             set_threads(settings.run.threads)

@@ -335,7 +335,9 @@ class ScriptLoop:
 
     def _save(self) -> None:
         if not self._is_saved:
-            self.run.write_checkpoint({"seed": self.run.seed}, with_generators=True)
+            strategy = next((one.strategy for one in self._synchronizers()), "")
+            state = {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
+            self.run.write_checkpoint(state, with_generators=True)
         self._is_saved, self._is_due = True, False
 
     def _exit_preempted(self) -> NoReturn:

@@ -10,9 +10,9 @@ from typing import Any
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
-from hpctrain.launch.environment import given_settings
 from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
+from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run_dir.continued_job import LoadedJob, load_continued
 from hpctrain.train.run import run_job, run_of
@@ -71,7 +71,8 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
         raise ModelError(f"hpctrain.fit() needs a task, and got a {type(task).__name__}: {advice}")
     if others := [setting for setting in settings if not isinstance(setting, str | Path)]:
         raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
-    request, kind = parse([*map(str, settings), *given_settings()]), type(task)
+    own = [*map(str, settings)]
+    request, kind = parse([*own, *outer_settings(own)]), type(task)
     script = Path(sys.argv[0]).stem
     module = script if kind.__module__ == "__main__" and script.isidentifier() and script.isascii() else kind.__module__
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
