@@ -278,9 +278,10 @@ class NoisyWeights(nn.Linear):
 def test_noise_on_weights_is_refused_if_a_micro_batch_is_as_long(group: Group, noise: Any) -> None:
     model, optimizer = make(group)
     model[0].__class__, model[0].noise = NoisyWeights, noise
-    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size, micro_batches=len(X) // 4)
+    hpctrain.distribute(model, optimizer, group=group, pipeline=group.size, micro_batches=group.size)
+    inputs = X[:4].repeat(group.size, 1)
     with pytest.raises((ModelError, CommunicationError), match=r"draws random numbers of shape \(4, 4\)"):
-        hpctrain.forward_backward(model, squares, X, Y)
+        hpctrain.forward_backward(model, squares, inputs, inputs)
     hpctrain.close(model)
 
 
