@@ -48,6 +48,9 @@ _SECONDS_TO_YIELD = 1e-4  # for a thread that waits for a task, as in `mpi.py`
 _SECONDS_IDLE = 1.0  # time after which a thread without tasks ends
 _SECONDS_AT_CLOSE = 1.0  # time after which a task without progress is cancelled
 
+_CANCELLED: list[Request | None] = []
+"""Transfers that tasks were waiting for. MPI may still write to their buffers, so these are never freed."""
+
 
 def _backoff(seconds_to_yield: float = 0.0) -> Backoff:
     """For conditions that may be noticed with some delay."""
@@ -198,6 +201,7 @@ class BackgroundTask(Generic[T]):
         """Run no further steps; `wait` raises CommunicationError."""
         with self._lock:
             if not self.has_ended:
+                _CANCELLED.append(self._awaited)
                 self._steps.close()
                 self._failure = CommunicationError("communication was closed while some of it was in progress")
                 self.has_ended = True
