@@ -7,6 +7,7 @@ from pathlib import Path
 
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import nearest
+from hpctrain.job.pretrained import OF_PRETRAINED, check_pretrained
 from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.job.unused import is_set
@@ -24,6 +25,7 @@ _SOURCES_BY_ENDING = {
     ".hdf5": "hdf5",
     ".nc": "hdf5",
     ".txt": "text",
+    ".jsonl": "jsonl",
 }
 _REPLACED_BY_TASK = (
     *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "workers", "prefetch", "changed")),
@@ -35,8 +37,11 @@ _REPLACED_BY_TASK = (
 def check(job: Job) -> Iterator[Problem]:
     """All errors that do not depend on data and machine. Also checks that named files exist."""
     yield from _task(job)
-    if not job.has_task:
+    if job.task.kind:
+        yield from check_pretrained(job)
+    if job.task.kind or not job.has_task:
         yield from _data(job)
+    if not job.has_task:
         yield from _model(job)
     yield from _optimizer(job)
     yield from _device(job)
@@ -52,7 +57,7 @@ def _task(job: Job) -> Iterator[Problem]:
         text = "data.workers only works with a task; built-in data are read by a thread: use data.prefetch"
         yield Problem(("data.workers",), text)
     for name in _REPLACED_BY_TASK if job.has_task else ():
-        if is_set(job, name):
+        if is_set(job, name) and not (job.task.kind and name in OF_PRETRAINED):
             yield Problem((name, "task.factory"), f"{name} has no effect, because the task brings its own: omit it")
 
 
@@ -60,6 +65,9 @@ def _data(job: Job) -> Iterator[Problem]:
     data = job.data
     if data.source not in _WITHOUT_FILES and not data.path:
         yield Problem(("data.path", "data.source"), f'data.source is "{data.source}", but data.path is not set')
+    if data.source == "jsonl" and not job.task.kind:
+        text = 'data.source "jsonl" holds texts for a pretrained model: set task.kind, e.g. to "causal_lm"'
+        yield Problem(("data.source", "task.kind"), text)
     for name, path in {"data.path": data.path, "data.test_path": data.test_path}.items():
         if path and data.source in _WITHOUT_FILES:
             source = _SOURCES_BY_ENDING.get(Path(path).suffix.lower(), _WITHOUT_FILES[data.source])

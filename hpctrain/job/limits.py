@@ -92,6 +92,7 @@ LENGTHS: Mapping[str, int] = {
     "data.grid": 2,
     "task.options": 10_000,
     "model.options": 10_000,
+    "model.lora": 4,
     "model.channels": LAYERS,
     "model.hidden": LAYERS,
     "optimizer.lr_factors": 10_000,

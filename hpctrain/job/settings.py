@@ -52,7 +52,7 @@ class Job(Section):
     @property
     def has_task(self) -> bool:
         """Whether a `hpctrain.Task` brings model, data and loss."""
-        return bool(self.task.factory)
+        return bool(self.task.factory or self.task.kind)
 
     @property
     def has_own_model(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
+from hpctrain.job.pretrained import source_of
 from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
 Tables = dict[str, Any]
@@ -73,6 +74,8 @@ class JobSource:
             # The scaling of the default data set does not apply to other data.
             kept = {*self._overrides, *self.inherited}
             self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in kept}
+        if isinstance(kind := self.value("task.kind"), str) and kind and "source" not in self._table("data"):
+            self.tables["data"] = {**self._table("data"), "source": source_of(kind, str(self.value("data.path")))}
         self._leave_out_replaced()
         self.given &= set(_names(self.tables))
 

@@ -14,6 +14,7 @@ from hpctrain.job.strategies import STRATEGY_FACTS, having
 _MANY = 2**62
 _TABLES, _ARRAYS, _TOKENS = ("csv", "parquet"), ("npy", "hdf5"), ("text", "stdlib", "functions")
 _NUMBERS = (*_TABLES, *_ARRAYS, "idx", "cifar", "images", "digits", "burgers")
+_TEXT_TASKS = ("causal_lm", "text_classification")
 _COMPRESSED = ("fp16", "bf16", "int8", "sign", "top_k", "random_k", "powersgd")
 
 
@@ -25,7 +26,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "run.stage_dir": {"run.stage": ("node",)},
     "run.stage_keep": {"run.stage": ("node",)},
     "data.features": {"data.source": (*_TABLES, *_ARRAYS)},
-    "data.target": {"data.source": (*_TABLES, *_ARRAYS, "cifar")},
+    "data.target": {"data.source": (*_TABLES, *_ARRAYS, "cifar", "jsonl")},
     "data.categories": {"data.source": _TABLES},
     "data.header": {"data.source": ("csv",)},
     "data.delimiter": {"data.source": ("csv",)},
@@ -34,6 +35,14 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.normalize_per": {"data.source": _NUMBERS, "data.normalize": ("standard",)},
     "data.grid": {"data.source": ("burgers",)},
     "data.context": {"data.source": _TOKENS},
+    "data.text": {"task.kind": _TEXT_TASKS, "data.source": (*_TABLES, "jsonl")},
+    "data.max_tokens": {"task.kind": _TEXT_TASKS},
+    "data.cache_dir": {"task.kind": _TEXT_TASKS},
+    "data.packing": {"task.kind": ("causal_lm",)},
+    "data.chat_template": {"task.kind": ("causal_lm",), "data.source": ("jsonl", "parquet")},
+    "data.augment": {"task.kind": ("image_classification",)},
+    "model.pretrained": {"task.kind": (*_TEXT_TASKS, "image_classification")},
+    "model.lora": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.channels": _of_model("cnn", "unet"),
     "model.kernel_size": _of_model("cnn", "unet"),
     "model.norm": _of_model("cnn", "unet"),
@@ -195,4 +204,4 @@ def default_of(name: str) -> Any:
 
 
 def _words(value: Any) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    return str(value).lower() if isinstance(value, bool) else str(value) or "not set"

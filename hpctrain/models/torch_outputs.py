@@ -12,6 +12,9 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.nn.loss import Loss
 
+_BYTES = 256
+_MOST_FOR_BYTES = 1024  # a vocabulary of bytes may have special tokens, and be padded
+
 
 def checking_outputs(loss: Loss, num_classes: int | None) -> Loss:
     """The same loss, which calls `check_outputs` with its first arguments."""
@@ -49,6 +52,12 @@ def check_outputs(outputs: Any, targets: torch.Tensor, num_classes: int | None) 
         fits = shape[:-1] == expected[:-1] and shape[-1] >= num_classes
     if not fits:
         raise ModelError(f"the model returns a tensor of shape {shape}, {wanted}")
+    if num_classes == _BYTES and targets.dim() == 2 and shape[-1] > _MOST_FOR_BYTES:
+        raise ModelError(
+            f"the model returns {shape[-1]:,} scores for each position, so it expects the tokens of a tokenizer, but "
+            f'this text is read as {_BYTES} kinds of bytes: use task.kind="causal_lm" with model.pretrained, or a '
+            f"model with {_BYTES} scores"
+        )
     if num_classes is not None and num_classes > 1 and _are_shares(outputs.detach()):
         raise ModelError(
             "the model returns probabilities, but the loss expects scores and applies softmax itself: remove "

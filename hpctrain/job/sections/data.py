@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer
 
-from hpctrain.job.sections.section import Section, Width, Words
+from hpctrain.job.sections.section import FilePath, Section, Width, Words
 from hpctrain.url import without_credentials
 
 Delimiter = Annotated[
@@ -43,12 +43,24 @@ class Data(Section):
     """The training data."""
 
     source: Literal[
-        "digits", "npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "text", "stdlib", "functions", "burgers"
+        "digits",
+        "npy",
+        "csv",
+        "parquet",
+        "hdf5",
+        "idx",
+        "cifar",
+        "images",
+        "text",
+        "stdlib",
+        "functions",
+        "burgers",
+        "jsonl",
     ] = Field(
         "digits",
         description="type of the data. Included are digits, stdlib (source code of Python's own library), "
         "functions (its syntax trees) and burgers (flows computed from a formula); all others are read from "
-        "data.path",
+        "data.path; jsonl (JSON Lines) needs task.kind",
     )
     path: DataPath = Field(
         "", description="training data: a file, a folder if the source supports it, or a URL (s3://...)"
@@ -157,3 +169,22 @@ class Data(Section):
         [128, 128], description="burgers: rows and columns of a field"
     )
     context: int = Field(64, ge=1, description="text: bytes in a sample; functions: maximum number of nodes of a tree")
+    text: str = Field(
+        "",
+        description="task.kind: the field with the text, the chat or the prompt; empty: 'text', 'messages' or 'prompt'",
+    )
+    max_tokens: int = Field(
+        0, ge=0, le=10**8, description="task.kind: tokens in a sample at most; 0: what the model takes, up to 1,024"
+    )
+    packing: Literal["auto", True, False] = Field(
+        "auto",
+        description="causal_lm: join the texts, and cut them into samples of data.max_tokens; false: each record or "
+        "line is a sample, which is padded; auto: true for plain text",
+    )
+    chat_template: str = Field("", description="causal_lm: a Jinja template for chats; empty: that of the tokenizer")
+    cache_dir: FilePath = Field(
+        "", description="task.kind: a folder for tokenised texts that all nodes see; empty: hpctrain in HF_HOME"
+    )
+    augment: Literal["crop_flip", "crop", "flip", "none"] = Field(
+        "crop_flip", description="image_classification: random changes of training images; flip: left and right"
+    )

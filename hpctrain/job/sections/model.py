@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from hpctrain.job.sections.section import Section, Width, Words
+from hpctrain.job.sections.section import FilePath, Section, Width, Words
 
 
 def _odd(number: int) -> int:
@@ -31,7 +31,15 @@ class Model(Section):
         description="built-in model; rnn, lstm and transformer (a small GPT) read text, and unet returns images",
     )
     factory: FactoryPath = Field("", description="function that returns your own torch model; replaces model.kind")
-    options: dict[str, Any] = Field({}, description="keyword arguments for model.factory")
+    pretrained: FilePath = Field(
+        "", description="task.kind: a model of transformers, by its name on the hub or its folder"
+    )
+    lora: dict[str, Any] = Field(
+        {}, description='task.kind: train only adapters, {r = 8, targets = ["q_proj"], alpha = 8, dropout = 0.0}'
+    )
+    options: dict[str, Any] = Field(
+        {}, description="keyword arguments for model.factory, or changes to the config of model.pretrained"
+    )
     engine: Literal["torch", "numpy", "cupy"] = Field(
         "torch", description="library that computes forward and backward passes"
     )

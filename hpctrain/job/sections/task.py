@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field
 
@@ -11,7 +11,10 @@ from hpctrain.job.sections.section import Section
 
 
 class Task(Section):
-    """Your own model, data and loss, in place of the sections model and data."""
+    """Your own model, data and loss, in place of the sections model and data; or what a pretrained model learns."""
 
+    kind: Literal["", "causal_lm", "text_classification", "image_classification"] = Field(
+        "", description="tune model.pretrained to continue texts, or to classify texts or images"
+    )
     factory: FactoryPath = Field("", description="your subclass of hpctrain.Task, or a function that returns a task")
     options: dict[str, Any] = Field({}, description="keyword arguments for task.factory")

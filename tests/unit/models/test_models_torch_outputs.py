@@ -47,3 +47,10 @@ def test_what_fits(outputs: torch.Tensor, targets: torch.Tensor, num_classes: in
 def test_what_does_not(outputs: Any, targets: torch.Tensor, num_classes: int | None, message: str) -> None:
     with pytest.raises(ModelError, match=message):
         check_outputs(outputs, targets, num_classes)
+
+
+def test_a_vocabulary_of_tokens_is_refused_for_bytes() -> None:
+    targets = torch.zeros(2, 3, dtype=torch.int64)
+    check_outputs(torch.randn(2, 3, 320), targets, 256)
+    with pytest.raises(ModelError, match=r'50,257 scores for each position.* bytes: use task\.kind="causal_lm"'):
+        check_outputs(torch.randn(2, 3, 50257), targets, 256)

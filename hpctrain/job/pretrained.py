@@ -1,0 +1,78 @@
+"""The settings of a job with `task.kind`, which tunes a pretrained model: which ones apply, and their checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from hpctrain.job.problem import Problem
+from hpctrain.job.settings import Job
+from hpctrain.url import is_url
+
+OF_PRETRAINED = frozenset(
+    {
+        *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
+        *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment")),
+        *("model.pretrained", "model.lora", "model.options"),
+    }
+)
+ENDINGS: Mapping[str, tuple[str, ...]] = {
+    "jsonl": (".jsonl", ".ndjson", ".json"),
+    "parquet": (".parquet",),
+    "csv": (".csv", ".tsv"),
+    "text": (".txt",),
+}
+"""Of the files of each source of texts."""
+
+_SOURCES = {
+    "causal_lm": ("jsonl", "parquet", "csv", "text", "stdlib"),
+    "text_classification": ("jsonl", "parquet", "csv"),
+    "image_classification": ("images",),
+}
+_LORA = {
+    "r": "a whole number from 1 to 65,536",
+    "targets": 'a list of names of layers, such as ["q_proj", "v_proj"], or "all-linear"',
+    "alpha": "a number above 0",
+    "dropout": "a number from 0 to below 1",
+}
+
+
+def source_of(kind: str, path: str) -> str:
+    """The default of `data.source`, by the endings of the file."""
+    sources, endings = _SOURCES.get(kind, ("jsonl",)), Path(path.lower()).suffixes
+    return next((source for source in sources if {*ENDINGS.get(source, ())} & {*endings}), sources[0])
+
+
+def check_pretrained(job: Job) -> Iterator[Problem]:
+    """Those that need neither the model nor the data."""
+    kind, data = job.task.kind, job.data
+    if job.task.factory:
+        yield Problem(("task.kind", "task.factory"), "task.kind and task.factory both name a task: omit one of them")
+    if not job.model.pretrained:
+        text = f'task.kind is "{kind}", but model.pretrained is not set: give a name on the hub, or a folder'
+        yield Problem(("model.pretrained", "task.kind"), text)
+    if data.source not in _SOURCES[kind]:
+        text = f'data.source is "{data.source}", but task.kind "{kind}" reads {" or ".join(_SOURCES[kind])}'
+        yield Problem(("data.source", "task.kind"), text)
+    if data.max_tokens == 1:
+        yield Problem(("data.max_tokens",), "data.max_tokens is 1, but a sample needs at least 2")
+    for name, path in {"data.path": data.path, "data.test_path": data.test_path}.items():
+        if is_url(path):
+            yield Problem((name, "task.kind"), f"{name} is a URL, but task.kind reads files and folders: download it")
+    if job.run.stage != "none":
+        text = "run.stage does not copy the data of task.kind: omit it"
+        yield Problem(("run.stage", "task.kind"), text)
+    for key, value in job.model.lora.items():
+        if key not in _LORA:
+            yield Problem(("model.lora",), f'model.lora has no entry "{key}": it takes {", ".join(_LORA)}')
+        elif not _is_valid(key, value):
+            yield Problem(("model.lora",), f"model.lora.{key} is {value!r:.80}, but must be {_LORA[key]}")
+
+
+def _is_valid(key: str, value: Any) -> bool:
+    if key == "targets":
+        return value == "all-linear" or (isinstance(value, list) and {*map(type, value)} == {str})
+    if key == "r":
+        return type(value) is int and 1 <= value <= 2**16
+    return type(value) in (int, float) and (0 < value < 1e100 if key == "alpha" else 0 <= value < 1)
