@@ -157,7 +157,7 @@ class HookedCall:
         self._of_inputs: Conversions | None = None  # from `__call__` to `forward`
         self._of_outputs: Conversions = {}  # and back
         self._given: dict[Path, torch.Tensor] = {}
-        self._installed = {call: self.call, "forward": _Forward(self)}
+        self._installed: dict[str, Any] = {call: self.call, "forward": _Forward(self)}
         self._outer: HookedCall | None = None
         if self.is_for_hooks and isinstance(self._inner_forward, _Forward):
             # Another axis converts too. This one is outside of it in `__call__`, so it must be inside in `forward`.

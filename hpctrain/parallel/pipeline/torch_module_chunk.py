@@ -132,7 +132,7 @@ class ModuleChunk(torch.nn.Module):
             return blocks
         for block in blocks:
             if (compiler, block) not in self._compiled:
-                self._compiled[compiler, block] = compiler(block._call_impl)
+                self._compiled[compiler, block] = compiler(_compilable(block))
         stance = "force_eager" if _IS_CHECKING.get() else "default"
         return [partial(_with_stance, stance, self._compiled[compiler, block]) for block in blocks]
 
@@ -144,6 +144,12 @@ class ModuleChunk(torch.nn.Module):
                 if function is not None and hasattr(function, "_torchdynamo_orig_callable"):
                     return _compiler_of(function)
         return None
+
+
+def _compilable(block: torch.nn.Module) -> Callable[..., Any]:
+    """The compiler begins only in code from outside torch, which a layer of `torch.nn` does not have."""
+    call: Callable[..., Any] = block._call_impl
+    return (lambda *args, **kwargs: call(*args, **kwargs)) if type(block).__module__.startswith("torch.") else call
 
 
 def _compiler_of(function: Any) -> Any:
