@@ -1,4 +1,4 @@
-"""`python -m hpctrain.submit [JOB.toml] [option ...] [section.key=value ...]`: train as a Slurm job."""
+"""`python -m hpctrain.submit [JOB.toml] [option ...] [section.key=value ...] [-- SCRIPT.py ...]`: train on Slurm."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ from hpctrain.launch.slurm.resources import (
 from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
 from hpctrain.launch.slurm.site import Site, add_site_flags, site_of
 from hpctrain.launch.slurm.snapshot import take_snapshot
+from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
+from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -35,6 +37,10 @@ _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:
 
   python -m hpctrain.submit jobs/digits_cnn.toml --nodes 4 --ranks-per-node 8 --time 2:00:00 training.epochs=50
+
+A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own arguments; -- -m MODULE works too:
+
+  python -m hpctrain.submit --nodes 4 checkpoint.every_minutes=30 -- rain.py --lr 3e-4
 """
 _EPILOG = """\
 Exit codes: 0 submitted; 2 bad input, or refused by Slurm. With --follow: that of the job.
@@ -44,12 +50,14 @@ See docs/howto/slurm.md."""
 def main(arguments: Sequence[str] | None = None) -> int:
     """Submit a job; return the exit code."""
     try:
-        given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
+        own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
+        given = _parser().parse_intermixed_args(own)
         site = site_of(given)
-        batch = _batch(given, site)
+        batch = _batch(given, site, user_script)
         script = render(batch, site)
         say(script, end="")
         _warn(early_signal_warning(batch))
+        _warn(user_script.warning() if user_script else "")
         if any(option.startswith("--signal") for option in site.options):
             _warn("the option --signal has no effect: the script needs its own; set its time with --warn-seconds")
         if given.dry_run:
@@ -96,14 +104,15 @@ def _parser() -> Parser:
     return parser
 
 
-def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:
+def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> SlurmResources:
     """The checked resources of the job. Raises InputError."""
     if given.follow and given.array:
         raise InputError("--follow shows one job, but --array starts several: omit one of them")
     if given.snapshot and given.dry_run:
         raise InputError("--snapshot copies the code for a job, but --dry-run does not start one: omit one of them")
-    request = parse(given.job)
-    job = load_continued(request.job, _of_first_element(request.overrides, given.array), by_mpi=True).job
+    request = parse(script.settings(given.job) if script else given.job)
+    first = _of_first_element(request.overrides, given.array)
+    job = script.partial_job(first) if script else load_continued(request.job, first, by_mpi=True).job
     refuse_credentials(request.overrides, "a batch script")
     gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
     ranks = given.ranks_per_node or gpus or 1
@@ -125,9 +134,16 @@ def _batch(given: argparse.Namespace, site: Site) -> SlurmResources:
         python="python" if given.container else this_python(),
         log=str(log_pattern(job.run.name, given.array, site)),
         snapshot=given.snapshot,
+        script=script,
     )
-    check(batch, job.run, job.parallel)
-    _ask_as_ranks_do(job, batch, site)
+    if script is None:
+        check(batch, job.run, job.parallel)
+        _ask_as_ranks_do(job, batch, site)
+        return batch
+    check(batch, job.run, job.parallel.model_copy(update={"data": 0}))  # the script may set further axes
+    has_this_python = not (batch.container or site.modules or site.setup)
+    script.check(has_this_python=has_this_python)
+    check_installed(job.run.metrics_to if has_this_python else ())
     return batch
 
 
@@ -174,7 +190,7 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
     job = queue.submit(script, options, hold=batch.snapshot)
     directory = job_dir(batch, site, job.number)
     if batch.snapshot:
-        _take_snapshot(job, code_dir(directory), batch.job)
+        _take_snapshot(job, code_dir(directory), batch)
     log = log.with_name(log.name.replace("%j", job.number).replace("%A", job.number))
     say(f"\nsubmitted as job {job}\n  run directory {directory}\n  log           {log}")
     if follows:
@@ -188,10 +204,10 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
     return 0
 
 
-def _take_snapshot(job: queue.JobId, target: Path, job_file: str) -> None:
+def _take_snapshot(job: queue.JobId, target: Path, batch: SlurmResources) -> None:
     """Copy the code while the job is held: its directory is named after the job number."""
     try:
-        take_snapshot(target, job_file)
+        take_snapshot(target, batch.job, batch.script.target if batch.script and not batch.script.is_module else "")
     except OSError as error:
         queue.cancel(job)
         raise EnvironmentProblem(f"cannot copy the code to {target}, so no job was submitted: {error}") from error

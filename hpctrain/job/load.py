@@ -47,7 +47,7 @@ def validate(source: JobSource, *, is_complete: bool = True) -> tuple[Job, list[
         section: {key: value for key, value in _table(source.tables, section).items() if key in kind.model_fields}
         for section, kind in sections().items()
     }
-    known["run"].setdefault("name", _name_from(source.stem))
+    known["run"].setdefault("name", name_from(source.stem))
     values: dict[str, Section] = {}
     for section, kind in sections().items():
         values[section], wrong = _validate(section, kind, known[section])
@@ -136,6 +136,6 @@ def _bad_value(name: str, value: Any, field: FieldInfo) -> Problem:
     return Problem((name,), f"{name} is {shown}, but must be {expected(field)}{_did_you_mean(meant)}{quotes}")
 
 
-def _name_from(stem: str) -> str:
+def name_from(stem: str) -> str:
     """The job's name, derived from its file name: characters that are not allowed become "-"."""
     return re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("._-") or "run"

@@ -19,7 +19,7 @@ READ_SECONDS = 2.0
 MAX_LOOK_SECONDS = 60.0
 """Interval between two queries while nothing changes: all users share the controller (scontrol(1), PERFORMANCE)."""
 
-_STEP = re.compile(r"^step +(\d+)/(\d+)\b", re.MULTILINE)
+_STEP = re.compile(r"^step +(\d+)(?:/(\d+)\b|  )", re.MULTILINE)
 
 
 class Screen(Protocol):
@@ -29,7 +29,7 @@ class Screen(Protocol):
         """Show lines, which end with a newline."""
 
     def show_step(self, step: int, total: int) -> None:
-        """Show the progress of the job."""
+        """Show the progress of the job; a `total` of 0 is not known."""
 
 
 def follow(
@@ -62,7 +62,7 @@ def follow(
         if text := tail.read(all_of_it=state is None or state.is_over):
             screen.say(text.replace("\r\n", "\n"))  # as from the pseudo-terminal of a launcher
             for step, total in _STEP.findall(text)[-1:]:
-                screen.show_step(int(step), int(total))
+                screen.show_step(int(step), int(total or 0))
         if state is None or state.is_over:
             return state
         before, written = written, _written(summary)
@@ -112,6 +112,6 @@ def screen_for(stream: TextIO) -> Iterator[Screen]:
                 progress.console.out(encodable(printable(text), stream), end="", highlight=False)
 
             def show_step(self, step: int, total: int) -> None:
-                progress.update(bar, completed=step, total=total)
+                progress.update(bar, completed=step, total=total or None)
 
         yield ProgressBar()

@@ -10,6 +10,7 @@ from pathlib import Path
 from hpctrain.errors import EnvironmentProblem, InputError, MeshError, SettingsError
 from hpctrain.job.settings import Parallel, Run
 from hpctrain.launch.slurm.site import Site
+from hpctrain.launch.user_script import UserScript
 from hpctrain.layout.mesh import Mesh
 
 _WARN_SECONDS = 120
@@ -37,6 +38,7 @@ class SlurmResources:
     python: str = "python"  # if it has a folder, this folder comes first in PATH
     log: str = ""  # its name with Slurm's %j, %A and %a
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
+    script: UserScript | None = None  # in place of a job file
 
     @property
     def limit_seconds(self) -> int:

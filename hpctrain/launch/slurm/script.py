@@ -13,8 +13,10 @@ from importlib import resources
 from pathlib import Path, PurePath
 
 from hpctrain.errors import InputError, Preempted
+from hpctrain.launch.environment import SETTINGS
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
+from hpctrain.launch.slurm.snapshot import place_in_snapshot
 from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -51,6 +53,42 @@ slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
 for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
     [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
 done"""
+# The parts that differ between a job and a user's script.
+_OF_JOB = {
+    "TRAINING": 'training=({python} -m hpctrain.train "$@" run.dir="$run_dir")',
+    "WITHOUT_RUN": "",
+    "COMPLETED": "completed) exit 0 ;;",
+}
+_OF_SCRIPT = {
+    "TRAINING": """\
+script=({python} {script})
+checkpoints=("$run_dir"/run-*/checkpoints/step-*) # of further runs of the script
+[ -e "${{checkpoints[0]}}" ] && set -- "$@" run.resume=auto
+# The launcher gets the command as one word: mpirun would take some arguments, such as ":", for its own.
+apostrophe="'\\"'\\"'"
+quote() {{ for word; do printf "'%s' " "${{word//\\'/$apostrophe}}"; done; }}
+settings=$(quote "$@" run.dir="$run_dir")
+training=(sh -c "export {variable}=$(quote "$settings") && exec $(quote "${{script[@]}}")")
+# An exception of the script would only be repeated, and so would its work if it has run for long.
+may_have_crashed_in_init() {{
+    [ $SECONDS -lt 600 ] && [ $code -ne 0 ] && [ $code -ne 1 -o "${{SLURM_RESTART_COUNT:-0}}" -gt 0 ]
+}}""",
+    "WITHOUT_RUN": """\
+if [ "$(version "{summary}" "{log}")" = "$files_before" ]; then
+    echo "train.sbatch: the script ended with $code, and has not opened a hpctrain.Run or called hpctrain.fit" >&2
+    if [ $code -eq 0 ] && [ -z "$ended_by_slurm" ] && ! is_preempted && ! a_node_is_lost; then
+        echo "train.sbatch: without one it has no checkpoints, and cannot be requeued: see docs/howto/run.md" >&2
+        exit {bad_input}
+    fi
+fi
+""",
+    "COMPLETED": """\
+completed) # the script goes on after its first run
+    [ $code -eq 0 ] && ! {{ [ -d "$run_dir/run-2" ] && a_node_is_lost; }} && exit 0
+    [ $code -eq {preempted} ] && go_on_later
+    status=
+    ;;""",
+}
 # Options of sbatch that `--option` must not set, and the options of hpctrain.submit that do.
 _SAID_ELSEWHERE = {
     r"--job-name\b|-J": "run.name=...",
@@ -84,7 +122,21 @@ def render(batch: SlurmResources, site: Site) -> str:
     except `Site.setup`, which is shell code.
     """
     run_dir = RunDir(Path("$run_dir"))
+    python = quoted(PurePath(batch.python).name)
+    # -P: modules come from the snapshot, not from the working directory. A file needs its own folder.
+    python += " -P" if batch.snapshot and (batch.script is None or batch.script.is_module) else ""
+    values = {
+        "python": python,
+        "script": _script(batch),
+        "variable": SETTINGS,
+        "summary": run_dir.summary,
+        "log": run_dir.rank_log(0),
+        "preempted": Preempted.exit_code,
+        "bad_input": InputError.exit_code,
+    }
+    parts = _OF_SCRIPT if batch.script else _OF_JOB
     blocks = {
+        **{name: [text.format(**values)] if text else [] for name, text in parts.items()},
         "DIRECTIVES": directives(batch, site),
         "ENVIRONMENT": _paragraph(environment(batch, site)),
         "ARGUMENTS": _paragraph(_arguments(batch)),
@@ -98,7 +150,8 @@ def render(batch: SlurmResources, site: Site) -> str:
         "@SUMMARY@": str(run_dir.summary),
         "@LOG@": str(run_dir.rank_log(0)),
         "@LAUNCHER@": " ".join(launcher(batch, site)),
-        "@PYTHON@": quoted(PurePath(batch.python).name) + (" -P" if batch.snapshot else ""),
+        "@JOB_FILE@": "" if batch.script else "[JOB.toml] ",
+        "@MAY_RETRY@": "may_have_crashed_in_init && ! is_preempted" if batch.script else "! is_preempted",
         "@PREEMPTED@": str(Preempted.exit_code),
         "@BAD_INPUT@": str(InputError.exit_code),
     }
@@ -223,6 +276,17 @@ def _arguments(batch: SlurmResources) -> Iterator[str]:
     given = [*([batch.job] if batch.job and not batch.snapshot else []), *batch.overrides]
     if given:
         yield f'set -- {quoted(*given)} "$@"'
+
+
+def _script(batch: SlurmResources) -> str:
+    """The arguments of Python for a user's script."""
+    script = batch.script
+    if script is None:
+        return ""
+    if script.is_module or not batch.snapshot:
+        return quoted(*script.words)
+    copy = quoted(str(place_in_snapshot(script.target)), *script.arguments)
+    return " ".join([*script.options, f'"$code"/{copy}'])
 
 
 def _snapshot(batch: SlurmResources, site: Site) -> Iterator[str]:

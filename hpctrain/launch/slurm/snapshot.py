@@ -8,16 +8,18 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.errors import InputError
+
 _PACKAGE = Path(__file__).parents[2]
 
 
-def take_snapshot(target: Path, job: str) -> None:
-    """Copy to `target` the Python files below the working directory, hpctrain itself, and the job file, if any.
+def take_snapshot(target: Path, job: str, script: str = "") -> None:
+    """Copy to `target` the Python files below the working directory, hpctrain itself, and a job file or script.
 
     Python environments are left out, and in a git repository the files that git ignores. Raises OSError.
     """
     target.mkdir(parents=True)
-    for path in _python_files(target):
+    for path in (*_python_files(target), *([place_in_snapshot(script)] if script else [])):
         copy = target / path
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(path, copy)
@@ -25,6 +27,14 @@ def take_snapshot(target: Path, job: str) -> None:
     shutil.copytree(_PACKAGE, target / _PACKAGE.name, ignore=without, dirs_exist_ok=True)
     if job:
         shutil.copy2(job, target / Path(job).name)
+
+
+def place_in_snapshot(script: str) -> Path:
+    """The path of a script below the working directory. Raises InputError if it lies elsewhere."""
+    for path in (Path(script).resolve(), Path(os.path.abspath(script))):
+        if path.is_relative_to(Path.cwd()):
+            return path.relative_to(Path.cwd())
+    raise InputError(f"--snapshot copies the code below {Path.cwd()}, but {script} is elsewhere: submit from there")
 
 
 def _python_files(target: Path) -> Iterator[Path]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.script import render
 from hpctrain.launch.slurm.site import Site
+from hpctrain.launch.user_script import UserScript
 
 SCRIPT = Path(__file__).parents[3] / "slurm" / "train.sbatch"
 SECONDS = 60
@@ -321,3 +323,58 @@ def wait_for(path: Path, script: subprocess.Popen[bytes]) -> None:
         assert script.poll() is None
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+# A user's script, which here is shell, as the program `python`.
+PYTHON = """\
+printf '%s\\0' "$HPCTRAIN_SETTINGS" "$@" >told
+echo >>starts
+run_dir=runs/job/slurm-12
+says() { mkdir -p $run_dir && printf '{\\n  "status": "%s"\\n}\\n' "$1" >new && mv new $run_dir/summary.json; }
+"""
+
+
+def run_script(cluster: Cluster, does: str, *settings: str, arguments: tuple[str, ...] = (), **slurm: str) -> int:
+    cluster.script = cluster.folder / "script.sbatch"
+    cluster.script.write_text(render(SlurmResources(script=UserScript("rain.py", arguments)), Site()))
+    cluster.program("python", PYTHON + does)
+    cluster.program("mpirun", 'shift 2; for word; do [ "$word" = : ] && exit 9; done; exec "$@"')
+    return cluster.start(*settings, **slurm).wait(SECONDS)
+
+
+def test_a_script_gets_its_arguments_as_text_and_settings_in_a_variable(cluster: Cluster) -> None:
+    arguments = ("--lr", "", ":", "run.dir=x", "%a", 'a\'b "c" $(touch no) & \\', "x\n#SBATCH -w", "{0}", "@RUNS@")
+    setting = 'task.options={a = "it\'s & \\\\ $HOME"}'
+    (cluster.folder / "runs/job/slurm-12/3/checkpoints/step-1").mkdir(parents=True)
+    array = {"SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "3"}
+    code = run_script(cluster, "run_dir+=/3; says completed", setting, "run.seed=%a", arguments=arguments, **array)
+    settings, *words = (cluster.folder / "told").read_text().split("\0")[:-1]
+    assert (code, words) == (0, ["rain.py", *arguments])
+    assert shlex.split(settings) == [setting, "run.seed=3", "run.resume=auto", "run.dir=runs/job/slurm-12/3"]
+
+
+@pytest.mark.parametrize(
+    ("does", "code", "starts", "has_run"),
+    [
+        ("says preempted; exit 75", 75, 1, True),
+        ("says completed; exit 1", 1, 1, True),  # after its run
+        ("says completed; exit 75", 75, 1, True),  # in its second run
+        ("exit 0", 2, 1, False),
+        ("exit 1", 1, 1, False),
+        ("exit 139", 139, 3, False),
+    ],
+)
+def test_how_a_script_ends(cluster: Cluster, does: str, code: int, starts: int, has_run: bool) -> None:
+    assert run_script(cluster, does) == code
+    assert len(cluster.said("starts")) == starts
+    assert cluster.requeued == (["12"] if code == 75 else [])
+    assert any("has not opened a hpctrain.Run" in line for line in cluster.said("log")) != has_run
+
+
+@pytest.mark.parametrize(("then", "code"), [("exit 0", 2), ("exit 143", 75)])
+def test_a_stop_request_before_the_run_is_open(cluster: Cluster, then: str, code: int) -> None:
+    """The script survives it. One that then ends without a run would be requeued for ever."""
+    asks = "kill -USR1 $$ $PPID; sleep 0.1; echo >survived; "
+    assert run_script(cluster, asks + then) == code
+    assert cluster.said("survived")
+    assert cluster.requeued == (["12"] if code == 75 else [])

@@ -1,0 +1,196 @@
+"""A user's script on the command line of `submit` and `study`: `-- rain.py --lr 3e-4`, or `-- -m package.module`."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+import warnings
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+from hpctrain.errors import EnvironmentProblem, InputError, SettingsError
+from hpctrain.job.command_line import parse, refuse_credentials
+from hpctrain.job.load import job_of, name_from
+from hpctrain.job.run_settings import script_settings
+from hpctrain.job.settings import Job
+from hpctrain.job.source import JobSource
+from hpctrain.launch.environment import given_settings
+
+_PYTHON = re.compile(r"python(3(\.\d+)?)?")
+_OPTION = re.compile(r"-[bBOqsu]+")  # of Python, without a value
+_ENTRANCES = {"Run", "fit"}
+
+
+@dataclass(frozen=True)
+class UserScript:
+    """A script that uses `hpctrain.Run` or `hpctrain.fit`. It is read, but never imported or run, to check it.
+
+    Attributes:
+        target: the path of its file, or the name of its module.
+        arguments: its own.
+        is_module: whether Python runs it with -m.
+        options: of Python, such as -u.
+    """
+
+    target: str
+    arguments: tuple[str, ...] = ()
+    is_module: bool = False
+    options: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, words: Sequence[str]) -> UserScript:
+        """From the arguments of Python. Raises InputError if they name no script."""
+        start = next((place for place, word in enumerate(words) if not _OPTION.fullmatch(word)), len(words))
+        match words[start:]:
+            case ["-m", module, *arguments] if all(part.isidentifier() for part in module.split(".")):
+                return cls(module, tuple(arguments), True, tuple(words[:start]))
+            case [file, *arguments] if not file.startswith("-"):
+                return cls(file, tuple(arguments), False, tuple(words[:start]))
+        raise InputError("after -- comes a script with its arguments: -- SCRIPT.py ..., or -- -m PACKAGE.MODULE ...")
+
+    @property
+    def words(self) -> tuple[str, ...]:
+        """The arguments of Python."""
+        return (*self.options, *(["-m"] if self.is_module else []), self.target, *self.arguments)
+
+    @property
+    def name(self) -> str:
+        """For a job and its directory."""
+        last = self.target.removesuffix(".__main__").rpartition(".")[2] if self.is_module else Path(self.target).stem
+        return name_from(last)
+
+    @cached_property
+    def file(self) -> Path | None:
+        """The file that Python will run; None if it is not found here."""
+        if self.is_module:
+            return _module_file(self.target, ["", *sys.path])
+        return Path(self.target) if Path(self.target).is_file() else None
+
+    @cached_property
+    def entrances(self) -> set[str]:
+        """Which of `Run` and `fit` its own file takes from hpctrain."""
+        try:
+            return {*_names_from_hpctrain(self._syntax())} & _ENTRANCES
+        except InputError:
+            return set()
+
+    @property
+    def is_own_loop(self) -> bool:
+        """Whether it is known to use `Run` alone, which takes fewer settings than `fit`."""
+        return self.entrances == {"Run"}
+
+    def warning(self) -> str:
+        """If it may not use hpctrain's runs at all; else empty."""
+        if self.entrances or self.file is None:
+            return ""
+        return (
+            f"{self.target} names neither hpctrain.Run nor hpctrain.fit. Unless a module that it imports does, it gets "
+            "no run directory, step limit or checkpoints, and ignores stop requests: see docs/howto/run.md"
+        )
+
+    def check(self, *, has_this_python: bool) -> None:
+        """Raise InputError if it cannot start. `has_this_python`: whether the ranks have its version and packages."""
+        refuse_credentials(self.arguments, "a batch script or the plan of a study")
+        if self.file is None:
+            if has_this_python or not self.is_module:
+                raise InputError(
+                    f"the {'module' if self.is_module else 'script'} {self.target} is not found (in {Path.cwd()})"
+                )
+        elif has_this_python:
+            self._check_imports(self._syntax(), "" if self.is_module else str(self.file.resolve().parent))
+
+    def _syntax(self) -> ast.Module:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return ast.parse(self.file.read_bytes() if self.file else "")
+        except OSError as error:
+            raise InputError(f"{self.file} cannot be read: {error.strerror}") from None
+        except (SyntaxError, ValueError) as error:
+            line = f", line {error.lineno}" if isinstance(error, SyntaxError) and error.lineno else ""
+            raise InputError(f"{self.file}{line}: not Python: {error.args[0]}") from None
+
+    def _check_imports(self, syntax: ast.Module, folder: str) -> None:
+        """Only those before any other statement, which may change where Python searches."""
+        for node in syntax.body[ast.get_docstring(syntax) is not None :]:
+            if not isinstance(node, ast.Import | ast.ImportFrom):
+                return
+            if isinstance(node, ast.ImportFrom) and node.level:
+                return
+            for module in [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module or ""]:
+                package = module.partition(".")[0]
+                if PathFinder.find_spec(package, [folder]):
+                    return  # the user's own, which may change it too
+                if package not in sys.modules and not any(finder.find_spec(package, None) for finder in sys.meta_path):
+                    raise EnvironmentProblem(
+                        f"{self.file}, line {node.lineno}, imports {package}, which {sys.executable} does not find: "
+                        "install it, or use the Python that has it"
+                    )
+
+    def settings(self, words: Sequence[str]) -> tuple[str, ...]:
+        """The settings for it: those of HPCTRAIN_SETTINGS, then `words`. Raises SettingsError for a job file."""
+        request = parse([*given_settings(), *words])
+        if request.job:
+            raise SettingsError(
+                f"both the job file {request.job} and the script {self.target} are given: omit one of them; a script "
+                "can pass a job file to hpctrain.fit"
+            )
+        return request.overrides
+
+    def partial_job(self, settings: Sequence[str]) -> Job:
+        """These settings, with defaults in place of the script's own, which are not known. Raises SettingsError."""
+        named = [f"run.name={self.name}", *settings]
+        job = job_of(JobSource(None, named, is_empty=True), is_complete=False)
+        if self.is_own_loop:
+            script_settings(named)
+        if job.run.local_ranks or job.run.stage != "none":
+            name = "run.local_ranks" if job.run.local_ranks else "run.stage"
+            raise SettingsError(f"{name} only works in jobs, not for the script {self.target}: omit it")
+        return job
+
+
+def split_script(arguments: Sequence[str]) -> tuple[list[str], UserScript | None]:
+    """The arguments of the command itself, and the script after `--`, if there is one. Raises InputError.
+
+    A job file and settings may follow `--` too.
+    """
+    words = list(arguments)
+    end = words.index("--") if "--" in words else len(words)
+    own, rest = words[:end], words[end + 1 :]
+    if rest and (_PYTHON.fullmatch(rest[0]) or rest[0].startswith("-") or _is_python_file(rest[0])):
+        return own, UserScript.of(rest[bool(_PYTHON.fullmatch(rest[0])) :])
+    if misplaced := next(filter(_is_python_file, own), None):
+        raise InputError(f"a script and its arguments come last, after two dashes: ... -- {misplaced} ...")
+    return words, None
+
+
+def _is_python_file(word: str) -> bool:
+    name, equals, _ = word.partition("=")
+    return word.endswith(".py") and not word.startswith("-") and (not equals or "/" in name)
+
+
+def _module_file(name: str, folders: Sequence[str]) -> Path | None:
+    """As `python -m` finds it, but without importing the packages above it."""
+    parts = name.split(".")
+    spec = PathFinder.find_spec(parts[0], folders) or next(
+        filter(None, (finder.find_spec(parts[0], None) for finder in sys.meta_path)), None
+    )
+    for part in (*parts[1:], "__main__"):
+        if spec is None or (part == "__main__" and spec.submodule_search_locations is None):
+            break
+        spec = PathFinder.find_spec(part, [*(spec.submodule_search_locations or ())])
+    return Path(spec.origin) if spec and spec.origin else None
+
+
+def _names_from_hpctrain(syntax: ast.Module) -> Iterator[str]:
+    nodes = [*ast.walk(syntax)]
+    imported = (alias for node in nodes if isinstance(node, ast.Import) for alias in node.names)
+    aliases = {"hpctrain", *(alias.asname for alias in imported if alias.name == "hpctrain")}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == "hpctrain":
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in aliases:
+            yield node.attr

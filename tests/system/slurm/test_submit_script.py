@@ -1,0 +1,72 @@
+"""A user's script as a job of a real Slurm."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import pytest
+from support.launches import Finished, Launched
+from support.run_files import summary
+
+SECONDS = 300.0  # on a very busy machine
+RAIN = Path(__file__).parents[2] / "support" / "programs" / "rain.py"
+TEXTS = [":", "--mca", "btl", "none", "", '"a\'b" $HOME', "run.dir=x", "%a"]
+WEIGHT = sum(3e-4 * step * (1 - 3e-4) ** (19 - step) for step in range(20))
+# Hosts that are namespaces of one machine must not find out that they share its memory and cores.
+APART = (
+    "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp",
+    "export PRTE_MCA_hwloc_default_binding_policy=none OMPI_MCA_hwloc_base_binding_policy=none",
+)
+
+
+def test_a_script_runs_from_a_snapshot(
+    launch: Callable[..., Finished], cluster: dict[str, str], repository: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "src").mkdir()
+    shutil.copy(RAIN, tmp_path / "src")
+    options = ("--ranks-per-node", "2", "--time", "10", "--follow", "--snapshot", "run.log_every=7")
+    command = (sys.executable, "-m", "hpctrain.submit", *options, "--", "src/rain.py", "--lr", "3e-4", *TEXTS)
+    done = launch(*command, env={**cluster, "PYTHONPATH": str(repository)}, cwd=tmp_path, timeout=SECONDS)
+    assert done.returncode == 0
+    (run_dir,) = tmp_path.glob("runs/rain/slurm-*[0-9]")
+    assert json.loads((run_dir / "arguments.json").read_text()) == TEXTS
+    assert json.loads((run_dir / "job.json").read_text())["origin"]["script"][0] == f"{run_dir}/code/src/rain.py"
+    assert summary(run_dir)["final"]["weight"] == pytest.approx(WEIGHT)
+    assert "step 14/20" in done.stdout
+    assert not (tmp_path / "own").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("hosts")
+@pytest.mark.parametrize("launcher", ["mpirun", "srun-pmix"])
+def test_a_script_on_four_nodes_is_preempted_requeued_and_finishes(
+    start_cluster: Callable[..., AbstractContextManager[Path]],
+    start: Callable[..., Launched],
+    launch: Callable[..., Finished],
+    repository: Path,
+    tmp_path: Path,
+    launcher: str,
+) -> None:
+    (tmp_path / "site.toml").write_text(f'launcher = "{launcher}"\nsetup = {json.dumps(APART)}\n')
+    options = ("--nodes", "4", "--site", "site.toml", "--time", "10", "--follow", "run.threads=1")
+    with start_cluster(4) as folder:
+        how = {"env": {"SLURM_CONF": f"{folder}/slurm.conf", "PYTHONPATH": str(repository)}, "cwd": tmp_path}
+        command = ("-m", "hpctrain.submit", *options, "--", str(RAIN), "--lr", "3e-4", "--pause")
+        followed = start(sys.executable, *command, **how)
+        followed.wait_until(lambda: len([*tmp_path.glob("runs/rain/*/paused-*")]) == 4, "step 5", SECONDS)
+        (run_dir,) = tmp_path.glob("runs/rain/slurm-*[0-9]")
+        job_id = run_dir.name.removeprefix("slurm-")
+        assert launch("scancel", "--signal=USR1", "--batch", job_id, **how).returncode == 0
+        followed.wait_until(lambda: "--- pending (BeginTime)" in followed.stdout(), "a requeue", SECONDS)
+        assert (summary(run_dir)["status"], summary(run_dir)["steps"]) == ("preempted", 5)
+        launch("scontrol", "update", f"job={job_id}", "StartTime=now+2", **how)  # instead of two minutes
+        done = followed.finish(SECONDS)
+    assert done.returncode == 0
+    assert "continues      after step 5" in done.stdout
+    assert (summary(run_dir)["status"], summary(run_dir)["num_nodes"]) == ("completed", 4)
+    assert summary(run_dir)["final"]["weight"] == pytest.approx(WEIGHT)

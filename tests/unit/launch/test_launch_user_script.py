@@ -1,0 +1,85 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from hpctrain.errors import InputError
+from hpctrain.launch.user_script import UserScript, split_script
+
+LOOP = "import hpctrain as hp\nwith hp.Run() as run:\n    scaler.fit()\n"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("HPCTRAIN_SETTINGS", raising=False)
+
+
+@pytest.mark.parametrize(
+    ("words", "script", "name"),
+    [
+        ("a/rain.py --lr 3 -- -m x.y=1", UserScript("a/rain.py", ("--lr", "3", "--", "-m", "x.y=1")), "rain"),
+        ("python3 -u rain.py", UserScript("rain.py", options=("-u",)), "rain"),
+        ("-m models.rain -h", UserScript("models.rain", ("-h",), is_module=True), "rain"),
+    ],
+)
+def test_what_follows_two_dashes_is_the_script(words: str, script: UserScript, name: str) -> None:
+    assert split_script(["--nodes", "2", "--", *words.split()]) == (["--nodes", "2"], script)
+    assert script.name == name
+
+
+@pytest.mark.parametrize("words", ["-- job.toml run.seed=1", "-- data.path=x.py", "data.path=x.py --", "job.toml"])
+def test_jobs_stay_jobs(words: str) -> None:
+    assert split_script(words.split()) == (words.split(), None)
+
+
+@pytest.mark.parametrize(("words", "message"), [("rain.py --lr 3", "after two dashes"), ("-- -c 1", "SCRIPT.py")])
+def test_other_forms_are_explained(words: str, message: str) -> None:
+    with pytest.raises(InputError, match=message):
+        split_script(words.split())
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (None, "the script rain.py is not found"),
+        ("x = 1\nfor\n", "rain.py, line 2: not Python"),
+        ('"""Rain."""\nimport os\nfrom no_such.package import x\n', "line 3, imports no_such, which"),
+    ],
+)
+def test_a_script_that_cannot_start_is_refused(text: str | None, message: str) -> None:
+    if text:
+        Path("rain.py").write_text(text)
+    with pytest.raises(InputError, match=message):
+        UserScript("rain.py").check(has_this_python=True)
+
+
+def test_a_script_is_only_read_and_may_change_where_python_searches() -> None:
+    Path("models").mkdir()
+    Path("models/__init__.py").write_text("raise SystemExit(1)")
+    Path("models/__main__.py").write_text("import sys\nsys.path.append('lib')\nimport no_such\n")
+    script = UserScript("models", is_module=True)
+    script.check(has_this_python=True)
+    assert script.file == Path("models/__main__.py").absolute()
+    assert "names neither hpctrain.Run nor hpctrain.fit" in script.warning()
+    with pytest.raises(InputError, match=r"the module models\.rain is not found"):
+        UserScript("models.rain", is_module=True).check(has_this_python=True)
+
+
+def test_settings_are_those_that_the_script_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("loop.py").write_text(LOOP)
+    Path("task.py").write_text("from hpctrain import fit\n")
+    loop, task = UserScript("loop.py"), UserScript("task.py")
+    assert not loop.warning()
+    assert task.partial_job(["optimizer.lr=0.5", "parallel.chunks=2"]).optimizer.lr == 0.5  # it may set the pipeline
+    with pytest.raises(InputError, match=r"optimizer\.lr only works in jobs"):
+        loop.partial_job(["optimizer.lr=0.5"])
+    with pytest.raises(InputError, match=r"did you mean optimizer\.lr"):
+        task.partial_job(["optimizer.lrr=0.5"])
+    with pytest.raises(InputError, match=r"run\.stage only works in jobs"):
+        task.partial_job(["run.stage=node"])
+    monkeypatch.setenv("HPCTRAIN_SETTINGS", "run.seed=1")
+    assert loop.settings(["run.seed=2"]) == ("run.seed=1", "run.seed=2")
+    with pytest.raises(InputError, match=r"both the job file a\.toml and the script"):
+        loop.settings(["a.toml"])
