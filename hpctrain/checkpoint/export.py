@@ -9,6 +9,7 @@ import numpy as np
 
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import encode_tensors, num_bytes
+from hpctrain.checkpoint.weights import TreeTensor, tree_tensors, weight_arrays
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import whole
 from hpctrain.whole_file import room_for, whole_file, why_not_written
@@ -27,12 +28,24 @@ class _Array:
         return self._checkpoint.read(self._name, (*first, *whole(self.shape[1:])))
 
 
-def export(checkpoint: Checkpoint, path: Path) -> int:
+def _widened(checkpoint: Checkpoint, tensor: TreeTensor) -> np.ndarray:
+    """float32 for the bytes of a tensor of 16 bits."""
+    stored = checkpoint.read(tensor.array)
+    if tensor.dtype == "bfloat16":
+        return (stored.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32).reshape(tensor.shape)
+    return stored.view(np.float16).astype(np.float32).reshape(tensor.shape)
+
+
+def export(checkpoint: Checkpoint, path: Path, *, ema: bool = True, tracked: str = "") -> int:
     """Write the model's arrays to a new file at `path`, with the names of its state_dict(); returns their number.
 
-    Raises CheckpointError if the file cannot be written.
+    `ema`, `tracked`: see `weight_arrays`. Raises CheckpointError if the file cannot be written.
     """
-    arrays = {name: _Array(checkpoint, f"model/{name}") for name in checkpoint.names("model")}
+    stored = weight_arrays(checkpoint, ema=ema, tracked=tracked)
+    arrays: dict[str, Any] = {name: _Array(checkpoint, array) for name, array in stored.items()}
+    for name, tensor in tree_tensors(checkpoint, tracked).items():
+        if tensor.dtype in ("bfloat16", "float16") and tensor.array == stored[name]:
+            arrays[name] = _widened(checkpoint, tensor)
     try:
         with whole_file(path) as file:
             file.writelines(encode_tensors(arrays))

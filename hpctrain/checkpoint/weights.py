@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import json
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointError, InputError
 
 if TYPE_CHECKING:
     from hpctrain.checkpoint.reader import Checkpoint
@@ -13,10 +14,25 @@ EMA = "ema"
 """The kind of the arrays with the averages of trained weights; buffers and frozen weights have none."""
 
 
-def weight_arrays(checkpoint: Checkpoint, *, ema: bool = True) -> dict[str, str]:
-    """By each name in the model's `state_dict()`, the array to read. Without `ema`: the weights of the last step."""
-    arrays = {name: f"model/{name}" for name in checkpoint.names("model")}
-    averages = {name: f"{EMA}/{name}" for name in checkpoint.names(EMA) if ema}
+class TreeTensor(NamedTuple):
+    """A tensor of a model that is saved as a tree: see `run/state_tree.py`. With 16 bits, its array holds bytes."""
+
+    array: str
+    dtype: str
+    shape: tuple[int, ...]
+
+
+def weight_arrays(checkpoint: Checkpoint, *, ema: bool = True, tracked: str = "") -> dict[str, str]:
+    """By each name in the model's `state_dict()`, the array to read. Without `ema`: the weights of the last step.
+
+    `tracked`: the name of the model in `Run.track`, if there are several. Raises InputError if there is none.
+    """
+    if tensors := tree_tensors(checkpoint, tracked):
+        prefix, arrays = "", {name: tensor.array for name, tensor in tensors.items()}
+    else:
+        prefix = _entries(checkpoint).get(tracked_name(checkpoint, tracked), {}).get("prefix", "")
+        arrays = {name: f"{prefix}model/{name}" for name in checkpoint.names(f"{prefix}model")}
+    averages = {name: f"{prefix}{EMA}/{name}" for name in checkpoint.names(prefix + EMA) if ema}
     if unknown := averages.keys() - arrays.keys():
         raise CheckpointError(f"{checkpoint.path} has an average of {min(unknown)}, but no such weights")
     return arrays | averages
@@ -26,3 +42,52 @@ def describe_weights(checkpoint: Checkpoint, *, ema: bool = True) -> str:
     """Those of `weight_arrays`, for messages."""
     which = "the moving average (EMA) of the weights" if ema and checkpoint.names(EMA) else "the weights"
     return f"{which} after step {checkpoint.step}"
+
+
+def tracked_name(checkpoint: Checkpoint, asked: str = "") -> str:
+    """That of the model of a script or a task: `asked`, "model", or the only one. Empty for other jobs."""
+    if not asked and not _entries(checkpoint) and checkpoint.names("model"):
+        return ""
+    models = [name for name, entry in _entries(checkpoint).items() if "is_model" in entry or _pairs(checkpoint, name)]
+    name = asked or ("model" if len(models) != 1 else models[0])
+    if name in models or (not asked and not models and checkpoint.names("model")):
+        return name
+    advice = f"choose one of {', '.join(models)}" if models else "pass the model to run.track()"
+    raise InputError(f'{checkpoint.path} has no tracked model "{name}": {advice}')
+
+
+def tree_prefix(checkpoint: Checkpoint, name: str) -> str:
+    """Of the arrays of a tracked object; those of rank 0, if they differ between ranks."""
+    return f"tracked{'-0000' * bool(_entries(checkpoint)[name].get('is_own'))}/{name}/"
+
+
+def tree_tensors(checkpoint: Checkpoint, tracked: str = "") -> dict[str, TreeTensor]:
+    """Those of a model that is not distributed, or whose state has more than arrays; else empty."""
+    name = tracked_name(checkpoint, tracked)
+    entry = _entries(checkpoint).get(name)
+    if entry is None or "layout" in entry:
+        return {}
+    prefix = tree_prefix(checkpoint, name)
+    found = ((key, value["tensor"]) for key, value in _pairs(checkpoint, name) if _is(value, "tensor"))
+    return {key: TreeTensor(prefix + array, dtype, tuple(shape)) for key, (dtype, shape, array, _) in found}
+
+
+def _entries(checkpoint: Checkpoint) -> dict[str, Any]:
+    return dict(checkpoint.state.get("tracked", {}).get("objects", {}))
+
+
+def _is(tree: Any, kind: str) -> bool:
+    return isinstance(tree, dict) and kind in tree
+
+
+def _pairs(checkpoint: Checkpoint, name: str) -> list[Any]:
+    """The items of the `state_dict()` of a tracked torch module; empty for other objects."""
+    try:
+        tree = json.loads(checkpoint.read(tree_prefix(checkpoint, name) + "tree.json").tobytes())
+        if "is_model" in _entries(checkpoint)[name]:  # beside its optimizers
+            tree = dict(next(iter(tree.values())))["model"]
+        elif not _is(tree, "module"):
+            return []
+        return [*(tree["module"][0] if "module" in tree else next(iter(tree.values())))]
+    except (ValueError, LookupError, TypeError, AttributeError, StopIteration, RecursionError) as error:
+        raise CheckpointError(f"the state of {name} is damaged: {type(error).__name__}: {error}") from None

@@ -5,9 +5,11 @@ from __future__ import annotations
 import importlib
 import inspect
 import pkgutil
+import sys
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import ModelError
@@ -70,8 +72,10 @@ def check_factory(settings: job.Model) -> None:
 def find_function(setting: str, factory: str) -> Callable[..., Any]:
     """The function that a setting gives as "package.module:function". Raises ModelError if there is none."""
     module_name, _, function_name = factory.partition(":")
+    main = sys.modules["__main__"]
+    is_running = Path(getattr(main, "__file__", None) or "").stem == module_name and hasattr(main, function_name)
     try:
-        module = importlib.import_module(module_name)
+        module = main if is_running else importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         missing = error.name or ""
         if module_name != missing and not module_name.startswith(missing + "."):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.world import init, joined, joined_world
+from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.exports import check_installed
@@ -43,6 +45,10 @@ def fit(task: Task, *settings: str) -> FitResult:
     HPCTRAIN_SETTINGS take precedence. After a stop request it saves, and exits the script with code 75. Raises
     subclasses of InputError for wrong input.
     """
+    if any(frame.f_code is find_function.__code__ for frame, _ in walk_stack(sys._getframe())):
+        raise ModelError(
+            'the module of the task calls hpctrain.fit() on import: put that under `if __name__ == "__main__":`'
+        )
     run_dir = None
     try:
         loaded = _load(task, settings)

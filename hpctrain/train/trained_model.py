@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
 from math import prod
 from operator import mul
@@ -13,7 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.checkpoint.reader import Checkpoint, newest
+from hpctrain.checkpoint.best import best_name
+from hpctrain.checkpoint.reader import Checkpoint, newest, read
+from hpctrain.checkpoint.weights import weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.first_release import as_first_release, check_class_order
@@ -27,11 +30,14 @@ from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
 from hpctrain.models.build import build_nn, build_torch
+from hpctrain.printable import shell_line
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.train.task import Task
 
 _SAMPLES_AT_ONCE = 256
+_Weights = Mapping[str, Callable[[], np.ndarray]]  # functions that read them, by name
 
 
 @dataclass(frozen=True)
@@ -158,19 +164,40 @@ class TrainedModel:
         raise InputError(f'missing column "{parts[0].removesuffix("[0]")}"; the model needs {shown(self.features)}')
 
 
-def load_model(run: str | Path = "") -> TrainedModel:
+def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, task: Task | None = None) -> Any:
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
     `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
     newest of all in `runs/`. A run without preparation.npz also needs its training data.
-    Raises InputError if there is no such run.
+
+    `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
+    has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
+
+    Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
     run_dir = find_run(str(run), is_trained=True)
-    checkpoint, problems = newest(run_dir.storage, Solo())
+    checkpoint, problems = (
+        (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo()), [])
+        if best
+        else newest(run_dir.storage, Solo())
+    )
     if checkpoint is None:
         raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
     record = read_record(run_dir.job)
+    if record.script:
+        command = shell_line(["hpctrain", "checkpoint", "export", str(run_dir.path), "model.safetensors"])
+        raise InputError(
+            f"{run_dir.path} is the run of a script, and only that can create its model: write the weights with "
+            f"`{command}`, and load them with safetensors.torch.load_file() and load_state_dict()"
+        )
+    if record.job().has_task:
+        from hpctrain.train.tasks.torch_trained_task import load_task
+
+        return load_task(with_present_paths(record).job(), checkpoint, task, ema=ema)
+    if task is not None:
+        raise InputError(f"{run_dir.path} is not the run of a task: omit task=...")
     job, arrays = record.job(), _preparation(run_dir, record, checkpoint)
+    weights = {name: partial(checkpoint.read, array) for name, array in weight_arrays(checkpoint, ema=ema).items()}
     prepare, features = from_arrays(arrays), tuple(arrays["features"].tolist())
     target_shape = tuple(arrays["target_shape"].tolist())
     has_shape = "sample_shape" in arrays  # missing in older runs
@@ -184,7 +211,7 @@ def load_model(run: str | Path = "") -> TrainedModel:
         "dtype": job.training.dtype,
     }
     load = _load_torch if job.model.engine == "torch" else _load_nn
-    module, compute = load(job.model.model_copy(update={"noise": 0.0}), checkpoint, sizes)
+    module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = sample_shape, target_shape, channels_last
     return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, draw)
@@ -284,13 +311,11 @@ def _generator(module: Any, engine: str) -> Callable[[np.ndarray, int], np.ndarr
     return draw_by_torch
 
 
-def _load_torch(model: Model, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
+def _load_torch(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
     import torch
 
     module = build_torch(model, **sizes).eval()
-    module.load_state_dict(
-        {name: torch.from_numpy(checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")}
-    )
+    module.load_state_dict({name: torch.from_numpy(values()) for name, values in weights.items()})
 
     def compute(inputs: np.ndarray) -> np.ndarray:
         with torch.no_grad():
@@ -299,9 +324,9 @@ def _load_torch(model: Model, checkpoint: Checkpoint, sizes: dict[str, Any]) -> 
     return module, compute
 
 
-def _load_nn(model: Model, checkpoint: Checkpoint, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
+def _load_nn(model: Model, weights: _Weights, sizes: dict[str, Any]) -> tuple[Any, Callable[..., np.ndarray]]:
     module = build_nn(model, np, **sizes)
     module.eval()
     for name, parameter in module.named_parameters():
-        parameter.value[...] = checkpoint.read(f"model/{name}")
+        parameter.value[...] = weights[name]()
     return module, lambda inputs: np.asarray(module.forward_pass(inputs)[0])

@@ -47,8 +47,8 @@ class AgreedVotes:
 
     @property
     def has_finite_loss(self) -> bool:
-        """Whether all metrics of the ranks that step together with this one are finite."""
-        return all(map(isfinite, self.sums.metrics.values()))
+        """Whether the losses of the ranks that step together with this one are finite; other metrics need not be."""
+        return all(isfinite(total) for name, total in self.sums.metrics.items() if name.endswith("loss"))
 
     @property
     def is_finite(self) -> bool:

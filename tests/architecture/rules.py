@@ -96,6 +96,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload", "train.tasks.torch_task_model"),  # create its model
+    "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several

@@ -37,7 +37,6 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.stateful import global_generators
 from hpctrain.tracing.torch_deferred_init import standing_in
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
@@ -46,7 +45,7 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskBatch, TaskData, TaskSamples
 from hpctrain.train.tasks.torch_task_engine import on_device, upcast
-from hpctrain.train.tasks.torch_task_model import create_module, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_model import create_module, generators_kept, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:
@@ -61,9 +60,7 @@ _COPIED = (random.Random, np.random.Generator, np.random.RandomState, torch.Gene
 @contextmanager
 def task_workload(task: Task, job: Job, samples: TaskSamples, group: Group) -> Iterator[TaskWorkload]:
     """Context after which the task, its model and the random generators are as before."""
-    with freeing_everything(), ExitStack() as undo:
-        for generator in global_generators().values():
-            undo.callback(generator.set, generator.get())
+    with freeing_everything(), generators_kept(), ExitStack() as undo:
         own: Any = task
         if hasattr(own, "state_dict") and hasattr(own, "load_state_dict"):
             undo.callback(own.load_state_dict, deepcopy(own.state_dict()))

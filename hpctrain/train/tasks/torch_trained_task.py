@@ -1,0 +1,82 @@
+"""`TrainedTask`: the model of a task with the weights of a run, for predictions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import default_collate
+
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.weights import EMA, tree_prefix, weight_arrays
+from hpctrain.errors import ModelError
+from hpctrain.job.settings import Job
+from hpctrain.run.model_state import ArraysBelow
+from hpctrain.run.state_tree import decode
+from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.find_task import create_task
+from hpctrain.train.tasks.torch_task_engine import on_device
+from hpctrain.train.tasks.torch_task_model import generators_kept, seeded
+
+
+@dataclass(frozen=True)
+class TrainedTask:
+    """What `hpctrain.load_model` returns for the run of a task.
+
+    Attributes:
+        module: the result of the task's `model()`, in evaluation mode and on the CPU.
+        task: with its saved state, if it has `state_dict()`.
+        step: training step of the weights.
+    """
+
+    module: Any
+    task: Task
+    step: int
+    _in_float64: bool
+
+    def outputs(self, inputs: Any) -> Any:
+        """Those of the model, without gradients, for `inputs` as the task's `inputs()` returns them."""
+        with torch.no_grad():
+            return call_with(self.module, self._prepared(inputs))
+
+    def predict(self, samples: Iterable[Any]) -> Any:
+        """The outputs for one batch of samples, each as the task's data sets return it."""
+        collate = self.task.collate if overrides(self.task, "collate") else default_collate
+        return self.outputs(self.task.inputs(self._prepared(collate([*samples]))))
+
+    def _prepared(self, batch: Any) -> Any:
+        return on_device(batch, next(self.module.parameters()).device, in_float64=self._in_float64)
+
+
+def load_task(job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool) -> TrainedTask:
+    """Raises ModelError if the task cannot be created, or its model does not fit the checkpoint."""
+    advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
+    in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
+    with generators_kept():
+        try:
+            task: Any = given or seeded(job.run.seed, partial(create_task, job.task))
+        except ModelError as error:
+            raise ModelError(f"{error}; or {advice}") from None
+        module = seeded(job.run.seed, task.model)
+    if in_float64:
+        module.double()
+
+    def tree(name: str) -> Any:
+        return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
+
+    weights = {} if "layout" in objects["model"] else tree("model")["model"]
+    for name, array in weight_arrays(checkpoint, ema=ema).items():
+        if name not in weights or array.startswith(EMA):
+            weights[name] = torch.from_numpy(checkpoint.read(array))
+    try:
+        module.load_state_dict(weights)
+    except RuntimeError as error:
+        cause = " ".join(str(error).split())[:600]
+        raise ModelError(f"the model of the task does not fit {checkpoint.path}: {advice}. {cause}") from None
+    if "task" in objects and hasattr(task, "load_state_dict"):
+        task.load_state_dict(tree("task"))
+    return TrainedTask(module.eval(), task, checkpoint.step, in_float64)
