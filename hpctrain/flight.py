@@ -15,7 +15,8 @@ from hpctrain.job.arguments import Parser
 from hpctrain.printable import say
 from hpctrain.resilience.rank_status import RankStatus
 from hpctrain.resilience.stall_report import RanksView, states
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.find_run import find_run
+from hpctrain.run_dir.run_dir import RUNS, RunDir
 
 _HEADINGS = ("began", "took", "call", "what", "ranks", "where")
 
@@ -23,8 +24,8 @@ _DESCRIPTION = """\
 Shows the last operations and the current call of every rank, and ranks that are behind: while a job runs, or after it
 was killed.
 
-The flight records of a training run are in its run directory. Those of a script that calls hpctrain.init() are in the
-temporary directory of each node; they are removed when the script ends normally.
+The flight records of a job, and of a script with hpctrain.Run, are in the run directory; a name means the newest run in
+runs/NAME. Those of other scripts are in the temporary directory of each node, until the script ends normally.
 """
 
 
@@ -44,9 +45,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _files(path: Path) -> list[Path]:
-    if not path.is_dir():
+    if not path.is_dir() and not (RUNS / path).is_dir():
         return [path]
-    found = RunDir(path).flights() or sorted(path.glob("*.flight"))
+    found = RunDir(path).flights() or sorted(path.glob("*.flight")) or find_run(str(path)).flights()
     if not found:
         raise InputError(f"there are no flight records in {path}")
     return found

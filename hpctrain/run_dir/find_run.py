@@ -26,7 +26,9 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
         return newest
     for folder in (path, RUNS / named):
         if _is_run(folder):
-            return RunDir(folder.resolve())
+            # The directory that a script names is often runs/NAME, which also gets its Slurm jobs.
+            jobs = _runs_in(folder) if folder is not path else ()
+            return _newest(iter([RunDir(folder.resolve()), *jobs]), is_trained) or RunDir(folder)
         if newest := _newest(_runs_in(folder), is_trained):
             return newest
     if path.is_dir() or (len(path.parts) > 1 and path.parent.is_dir()):
@@ -55,8 +57,7 @@ def _runs_in(folder: Path) -> Iterator[RunDir]:
     for path in _folders(folder):
         if _is_run(path):
             yield RunDir(path)
-        else:
-            yield from map(RunDir, filter(_is_run, _folders(path)))
+        yield from map(RunDir, filter(_is_run, _folders(path)))
 
 
 def _folders(folder: Path) -> list[Path]:

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from rich.text import Text
 
 from hpctrain import formatting
 from hpctrain.printable import one_line
+from hpctrain.run.reporters.metric_curves import MetricCurves, metric_curves
 from hpctrain.watch.braille import Curve, Scale, draw, fitting_scale
 from hpctrain.watch.rank_states import RankState, stragglers, verdict
 from hpctrain.watch.snapshot import RunSnapshot
 
 _STATUS_STYLES = {"completed": "bold green", "running": "bold cyan", "not begun": "bold", "preempted": "bold yellow"}
-_CURVE_STYLES = ("cyan", "yellow")  # train, test
+_CURVE_STYLES = {"train": "cyan", "test": "yellow", "logged": "green"}
 _SECTION_STYLES = {
     "compute": "blue",
     "communication": "dark_orange",
@@ -28,6 +28,8 @@ _QUIET = "bright_black"
 # for a terminal without Unicode: all patterns of braille but the empty one, and the other drawing characters
 _ASCII = dict.fromkeys(range(0x2801, 0x2900), ord("*")) | str.maketrans("\u2800━─│█■…", " =-|##~")
 _LEAST_CHART, _MOST_CHART = 5, 16  # rows of a chart, its heading and axis included
+_CHART_WIDTH = 36  # columns for each chart, if there are more than two
+_MOST_LINES_OF_VALUES = 3
 
 
 def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8") -> list[Text]:
@@ -36,12 +38,13 @@ def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8
     The curves fill the remaining space.
     """
     head = [*_header(snapshot, width), Text()]
-    time_lines = [*_speed(snapshot), *_sections(snapshot, width)]
+    metrics, num_charts = [*metric_curves(snapshot.lines).values()], max(2, width // _CHART_WIDTH)
+    time_lines = [*_newest_values(metrics[num_charts:], width), *_speed(snapshot), *_sections(snapshot, width)]
     notices = _notices(snapshot)
     room = height - len(head) - len(time_lines) - len(notices) - _LEAST_CHART - 2
     ranks = _ranks(snapshot, max(room, 1))
     left = height - len(head) - len(time_lines) - len(notices) - len(ranks)
-    charts = _charts(snapshot, width, min(left - (left > 12), _MOST_CHART))
+    charts = _charts(snapshot, metrics[:num_charts], width, min(left - (left > 12), _MOST_CHART))
     gap = [Text()] if charts and left - len(charts) > 0 else []
     screen = [*head, *charts, *gap, *time_lines, *ranks, *notices]
     for line in screen:
@@ -59,9 +62,9 @@ def headline(snapshot: RunSnapshot) -> str:
     name = info.name if info else snapshot.run_dir.path.name
     parts = [name, _status(snapshot)]
     if info:
-        share = snapshot.step / max(info.total_steps, 1)
-        parts.append(f"step {snapshot.step:,}/{info.total_steps:,} ({share:.0%})")
-        parts.append(f"epoch {min(int(share * info.epochs) + 1, info.epochs)}/{info.epochs}")
+        total = info.total_steps
+        parts.append(f"step {snapshot.step:,}" + (f"/{total:,} ({snapshot.step / total:.0%})" if total else ""))
+        parts += [f"epoch {snapshot.epoch}/{info.epochs}"] if info.epochs else []
     if snapshot.exit_code is None and snapshot.seconds_left is not None:
         parts.append(f"{formatting.duration(snapshot.seconds_left)} left")
     return one_line("  ".join(parts))
@@ -80,39 +83,42 @@ def _header(snapshot: RunSnapshot, width: int) -> list[Text]:
     found = [title]
     if snapshot.info:
         info = snapshot.info
-        done = round(width * snapshot.step / max(info.total_steps, 1))
-        found.append(Text("━" * done, "cyan").append("─" * (width - done), _QUIET))
+        if info.total_steps:
+            done = min(round(width * snapshot.step / info.total_steps), width)
+            found.append(Text("━" * done, "cyan").append("─" * (width - done), _QUIET))
         where = f"{formatting.count(info.world_size, 'rank')} on {formatting.count(info.num_nodes, 'node')}"
-        found.append(_text(f"{where}, {info.strategy}; {info.model}; {info.device}; {info.launcher}", _QUIET))
+        facts = [", ".join(filter(None, [where, info.strategy])), info.model, info.device, info.launcher]
+        found.append(_text("; ".join(filter(None, facts)), _QUIET))
     found.append(_text(str(snapshot.run_dir.path), _QUIET))
     return found
 
 
-def _charts(snapshot: RunSnapshot, width: int, height: int) -> list[Text]:
-    """Loss and, if there is one, accuracy, side by side."""
-    if height < _LEAST_CHART - 1 or not snapshot.steps:
+def _charts(snapshot: RunSnapshot, metrics: Sequence[MetricCurves], width: int, height: int) -> list[Text]:
+    """The metrics side by side."""
+    if height < _LEAST_CHART - 1 or not metrics:
         return []
-    losses = _curves(snapshot, "loss", 1.0)
-    charts: list[tuple[str, list[Curve], Scale]] = [("loss", losses, fitting_scale(losses))]
-    if any(line.get("accuracy") is not None for line in snapshot.steps):
-        charts.append(("accuracy, %", _curves(snapshot, "accuracy", 100.0), float))
-    each = (width - 3 * (len(charts) - 1)) // len(charts)
-    end = max(line["step"] for line in snapshot.lines)
-    columns = [_chart(title, curves, scale, end, each, height) for title, curves, scale in charts]
+    each = (width - 3 * (len(metrics) - 1)) // len(metrics)
+    end = max(1, *(line["step"] for line in snapshot.lines))
+    columns = []
+    for metric in metrics:
+        curves = [Curve(source, points) for source, points in metric.points.items()]
+        scale = float if metric.title.endswith("%") else fitting_scale(curves)
+        columns.append(_chart(one_line(metric.title), curves, scale, end, each, height))
     gap = Text("   ")
     return [gap.join(row) for row in zip(*columns, strict=True)]
 
 
-def _curves(snapshot: RunSnapshot, key: str, unit: float) -> list[Curve]:
-    """The curves of training and evaluation."""
-    return [
-        Curve("train", _points(snapshot.steps, key, unit)),
-        Curve("test", _points(snapshot.tests, f"test_{key}", unit)),
-    ]
-
-
-def _points(entries: Sequence[Mapping[str, Any]], key: str, unit: float) -> list[tuple[float, float]]:
-    return [(line["step"], unit * line[key]) for line in entries if line.get(key) is not None]
+def _newest_values(metrics: Sequence[MetricCurves], width: int) -> list[Text]:
+    """Of the metrics that have no chart, in a few lines."""
+    found: list[Text] = []
+    for metric in metrics:
+        curves = [Curve(source, points) for source, points in metric.points.items()]
+        entry = _heading(one_line(metric.title), curves, width)
+        if found and found[-1].cell_len + 4 + entry.cell_len <= width:
+            found[-1].append("    ").append(entry)
+        else:
+            found.append(entry)
+    return found[:_MOST_LINES_OF_VALUES]
 
 
 def _chart(title: str, curves: Sequence[Curve], scale: Scale, end: int, width: int, height: int) -> list[Text]:
@@ -124,7 +130,7 @@ def _chart(title: str, curves: Sequence[Curve], scale: Scale, end: int, width: i
     for place, row in enumerate(picture.rows):
         line = Text(f"{marks.get(place, ''):>{labels - 2}} │", _QUIET)
         for character, owner in row:
-            line.append(character, _CURVE_STYLES[owner] if owner >= 0 else "")
+            line.append(character, _CURVE_STYLES[curves[owner].name] if owner >= 0 else "")
         found.append(line)
     ends = f"step {end:,}"
     name = "log scale" if scale is math.log else ""
@@ -136,11 +142,7 @@ def _chart(title: str, curves: Sequence[Curve], scale: Scale, end: int, width: i
 
 def _heading(title: str, curves: Sequence[Curve], width: int) -> Text:
     """The title and the newest values; names of the curves are omitted if there is no room."""
-    newest = [
-        (curve.name, _number(curve.points[-1][1]), style)
-        for curve, style in zip(curves, _CURVE_STYLES, strict=True)
-        if curve.points
-    ]
+    newest = [(curve.name, _number(curve.points[-1][1]), _CURVE_STYLES[curve.name]) for curve in curves]
     named, short = Text().append(title, "bold"), Text().append(title, "bold")
     for name, number, style in newest:
         named.append(f"  {name} {number}", style)
@@ -172,7 +174,8 @@ def _speed(snapshot: RunSnapshot) -> list[Text]:
     rate = newest["samples_per_second"]  # a script without a loader has none
     parts = [f"{formatting.rate(rate)} samples/s"] if rate else []
     parts.append(f"{formatting.duration(sum(snapshot.seconds.values()))} a step")
-    parts.append(f"learning rate {newest['learning_rate']:.3g}")
+    if newest.get("learning_rate") is not None:
+        parts.append(f"learning rate {newest['learning_rate']:.3g}")
     if newest.get("bytes_sent"):
         parts.append(f"rank 0 has sent {formatting.size(newest['bytes_sent'])}")
     return [_labelled("speed", "bold", "  ".join(parts))]

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import HpctrainError, Preempted
+from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.run_dir import RunDir
@@ -78,18 +79,29 @@ class RunSnapshot:
     @cached_property
     def steps(self) -> list[Mapping[str, Any]]:
         """The lines of steps."""
-        return [line for line in self.lines if "loss" in line]
+        return [line for line in self.lines if is_step(line)]
 
     @cached_property
     def tests(self) -> list[Mapping[str, Any]]:
         """The lines of evaluations."""
-        return [line for line in self.lines if "test_loss" in line]
+        return [line for line in self.lines if not is_step(line)]
 
     @property
     def step(self) -> int:
         """Number of completed steps, as far as it was written."""
         first = self.info.first_step if self.info else 0
         return max(first, int(self.lines[-1]["step"])) if self.lines else first
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch, from 1; 0 if the run has none. Those of a script need not have equally many steps."""
+        if self.info is None:
+            return 0
+        if self.info.how_to_continue or not self.info.total_steps:
+            epoch = max((int(line.get("epoch", 0)) for line in self.steps[-1:] or self.lines[-1:]), default=0)
+        else:
+            epoch = int(self.step / self.info.total_steps * self.info.epochs)
+        return min(epoch + 1, self.info.epochs)
 
     @cached_property
     def seconds(self) -> dict[str, float]:
@@ -102,7 +114,8 @@ class RunSnapshot:
     def seconds_left(self) -> float | None:
         """Remaining training time, without evaluations and checkpoints; None if it is unknown."""
         seconds = sum(self.seconds.values())
-        return (self.info.total_steps - self.step) * seconds if self.info and seconds else None
+        total = self.info.total_steps if self.info else 0
+        return max(total - self.step, 0) * seconds if total and seconds else None
 
     @property
     def _is_gone(self) -> bool:

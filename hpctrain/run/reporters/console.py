@@ -10,6 +10,7 @@ from typing import Any, TextIO
 from hpctrain import formatting
 from hpctrain.checkpoint.storage import Location
 from hpctrain.printable import heading_and_rows, one_line, say, shell_line
+from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.version import __version__
@@ -149,8 +150,7 @@ def metric_rows(metrics: Mapping[str, float | None], decimals: int) -> Rows:
     """Names and values as text, without missing ones; an accuracy in percent with `decimals` decimals."""
     for name, value in metrics.items():
         if value is not None:
-            text = formatting.percent(value, decimals) if name.endswith("accuracy") else formatting.loss(value)
-            yield name.replace("_", " "), text
+            yield name.replace("_", " "), metric_text(name, value, decimals)
 
 
 def division(summary: Mapping[str, Any], steps: int, evaluation: float, wall: float) -> dict[str, float]:

@@ -1,14 +1,17 @@
-"""curves.png: loss, accuracy, learning rate and time per step of a run, drawn from its metrics.jsonl."""
+"""curves.png: loss, other metrics, learning rate and time per step of a run, drawn from its metrics.jsonl."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hpctrain.plotting import drawable
+from hpctrain.run.reporters.metric_curves import MetricCurves, Points, is_step, metric_curves
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.picture import QUIET, new_figure, write_picture
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
@@ -20,9 +23,11 @@ if TYPE_CHECKING:
 Lines = Sequence[Mapping[str, Any]]
 
 _MOST_LINES = 20_000  # of a longer run an even sample is drawn
+_MOST_METRICS = 14  # with learning rate and time, four rows of four panels
 
 # After Okabe and Ito (2008): they differ for any colour vision, and have labels in any case
-_TRAIN, _TEST = "#0072B2", "#D55E00"
+_TRAIN = "#0072B2"
+_SOURCES = {"train": _TRAIN, "test": "#D55E00", "logged": "#009E73"}
 _PARTS = {
     "compute": "#4C93C3",
     "communication": "#DE7B33",
@@ -46,32 +51,35 @@ class Curves(Reporter):
     def on_start(self, info: RunInfo) -> None:
         """Save the description of the run."""
         ranks = f"{info.world_size} rank{'s' if info.world_size > 1 else ''}"
-        self._title = f"{info.name}   {info.model}   {ranks}, {info.strategy}, batch {info.batch_size}"
+        how = ", ".join(filter(None, [ranks, info.strategy, f"batch {info.batch_size}" * bool(info.batch_size)]))
+        self._title = "   ".join(filter(None, [info.name, info.model, how]))
 
     def on_end(self, summary: Mapping[str, Any]) -> None:
-        """Draw and write the picture; nothing if no step was logged."""
+        """Draw and write the picture; nothing if neither a step nor a metric was logged."""
         write_picture(self._image, self._draw, self._note)
 
     def _draw(self) -> Figure | None:
         lines = MetricHistory(self._metrics, _MOST_LINES).read()
-        return draw(lines, self._title) if any("loss" in line for line in lines) else None
+        return draw(lines, self._title) if any(map(is_step, lines)) or metric_curves(lines) else None
 
 
 def draw(lines: Lines, title: str) -> Figure:
-    """A figure of the lines of a metrics.jsonl with at least one step. Raises ImportError without matplotlib."""
+    """A figure of the lines of a metrics.jsonl with a step or a metric. Raises ImportError without matplotlib."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    steps = [line for line in lines if "loss" in line]
-    tests = [line for line in lines if "test_loss" in line]
-    figure = new_figure(11, 6.8, title)
-    panels: list[Callable[[Axes], None]] = [lambda axes: _draw_loss(axes, steps, tests)]
-    if any(line.get("accuracy") is not None for line in steps):
-        panels.append(lambda axes: _draw_accuracy(axes, steps, tests))
-    panels += [lambda axes: _draw_learning_rate(axes, steps), lambda axes: _draw_time(axes, steps)]
-    last_step = max(line["step"] for line in lines)
-    places: list[int | tuple[int, int]] = [1, 2, 3, 4] if len(panels) == 4 else [1, 2, (3, 4)]
-    for panel, place in zip(panels, places, strict=True):
-        axes = figure.add_subplot(2, 2, place)
+    steps, metrics = [*filter(is_step, lines)], [*metric_curves(lines).values()]
+    panels: list[Callable[[Axes], None]] = [partial(_draw_metric, metric=metric) for metric in metrics[:_MOST_METRICS]]
+    if any(line.get("learning_rate") is not None for line in steps):
+        panels.append(partial(_draw_learning_rate, steps=steps))
+    panels += [partial(_draw_time, steps=steps)] if steps else []
+    columns = 2 if len(panels) <= 6 else 3 if len(panels) <= 12 else 4
+    rows = -(-len(panels) // columns)
+    more = len(metrics) - _MOST_METRICS
+    figure = new_figure(5.5 * columns, 3.4 * rows, title + f"   ({more} more in metrics.jsonl)" * (more > 0))
+    last_step = max(1, *(line["step"] for line in lines))
+    for place, panel in enumerate(panels, 1):
+        is_last = place == len(panels)  # it fills its row
+        axes = figure.add_subplot(rows, columns, (place, rows * columns) if is_last else place)
         axes.spines[["top", "right"]].set_visible(False)
         axes.spines[["left", "bottom"]].set_color(QUIET)
         axes.tick_params(colors=QUIET, labelsize=9)
@@ -81,32 +89,32 @@ def draw(lines: Lines, title: str) -> Figure:
         axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
         if last_step >= 100_000:
             axes.xaxis.set_major_formatter(EngFormatter(sep=""))  # "500k", "1.5M"
+        if place > (rows - 1) * columns:
+            axes.set_xlabel("step", color=QUIET, fontsize=9, loc="right")
         panel(axes)
-    for axes in figure.axes[2:]:
-        axes.set_xlabel("step", color=QUIET, fontsize=9, loc="right")
     return figure
 
 
-def _draw_loss(axes: Axes, steps: Lines, tests: Lines) -> None:
+def _draw_metric(axes: Axes, metric: MetricCurves) -> None:
     from matplotlib.ticker import LogLocator, NullLocator
 
-    axes.set_title("loss", loc="left", fontsize=11, fontweight="bold")
-    ends = [_draw_trend(axes, steps, "loss", 1.0), _draw_points(axes, tests, "test_loss", 1.0)]
-    values = _column(steps, "loss")[1]
-    if values.size and values.min() > 0 and values.max() > 10 * values.min():
+    axes.set_title(drawable(metric.title), loc="left", fontsize=11, fontweight="bold")
+    ends = {
+        source: _draw_trend(axes, points) if source == "train" else _draw_points(axes, points, _SOURCES[source])
+        for source, points in metric.points.items()
+    }
+    in_percent = metric.title.endswith("%")
+    values = np.array([value for points in metric.points.values() for _, value in points])
+    if in_percent:
+        axes.set_ylim(top=100.5)
+    elif values.min() > 0 and values.max() > 10 * values.min():
         axes.set_yscale("log")
         decades = np.log10(values.max() / values.min())
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if decades < 3 else (1.0,)))
         axes.yaxis.set_minor_locator(NullLocator())
         axes.yaxis.set_major_formatter("{x:g}")
-    _label_ends(axes, ends, "{:.3g}")
-
-
-def _draw_accuracy(axes: Axes, steps: Lines, tests: Lines) -> None:
-    axes.set_title("accuracy, %", loc="left", fontsize=11, fontweight="bold")
-    ends = [_draw_trend(axes, steps, "accuracy", 100.0), _draw_points(axes, tests, "test_accuracy", 100.0)]
-    axes.set_ylim(top=100.5)
-    _label_ends(axes, ends, "{:.1f}")
+    digits = ".1f" if in_percent else ".3g"
+    _place_labels(axes, [(end, f"{source} {end:{digits}}", _SOURCES[source]) for source, end in ends.items()])
 
 
 def _draw_learning_rate(axes: Axes, steps: Lines) -> None:
@@ -135,25 +143,21 @@ def _draw_time(axes: Axes, steps: Lines) -> None:
     )
 
 
-def _draw_trend(axes: Axes, lines: Lines, key: str, scale: float) -> tuple[str, float, str] | None:
+def _draw_trend(axes: Axes, points: Points) -> float:
     """Draw the noisy values of single batches faintly and their running mean clearly; return the end of the curve."""
-    x, y = _column(lines, key)
-    if not y.size:
-        return None
+    x, y = np.array(points).T
     window = np.ones(max(1, len(y) // 30))
-    mean = scale * np.convolve(y, window, mode="same") / np.convolve(np.ones_like(y), window, mode="same")
-    axes.plot(x, scale * y, color=_TRAIN, linewidth=0.8, alpha=0.3)
+    mean = np.convolve(y, window, mode="same") / np.convolve(np.ones_like(y), window, mode="same")
+    axes.plot(x, y, color=_TRAIN, linewidth=0.8, alpha=0.3)
     axes.plot(x, mean, color=_TRAIN, linewidth=1.8, marker=_dots(x), clip_on=False)
-    return "train", float(mean[-1]), _TRAIN
+    return float(mean[-1])
 
 
-def _draw_points(axes: Axes, lines: Lines, key: str, scale: float) -> tuple[str, float, str] | None:
+def _draw_points(axes: Axes, points: Points, colour: str) -> float:
     """Draw the values of evaluations, which are exact, as a line with a dot for each; return the end of the curve."""
-    x, y = _column(lines, key)
-    if not y.size:
-        return None
-    axes.plot(x, scale * y, color=_TEST, linewidth=1.8, marker="o", markersize=3.5, clip_on=False)
-    return "test", float(scale * y[-1]), _TEST
+    x, y = np.array(points).T
+    axes.plot(x, y, color=colour, linewidth=1.8, marker="o", markersize=3.5, clip_on=False)
+    return float(y[-1])
 
 
 def _dots(x: np.ndarray) -> str:
@@ -165,10 +169,6 @@ def _column(lines: Lines, key: str) -> tuple[np.ndarray, np.ndarray]:
     """Steps and values, in the order of steps, without missing values."""
     pairs = sorted((line["step"], line[key]) for line in lines if line.get(key) is not None)
     return np.array([step for step, _ in pairs]), np.array([value for _, value in pairs], float)
-
-
-def _label_ends(axes: Axes, ends: Sequence[tuple[str, float, str] | None], number: str) -> None:
-    _place_labels(axes, [(end[1], f"{end[0]} {number.format(end[1])}", end[2]) for end in ends if end is not None])
 
 
 def _place_labels(axes: Axes, labels: Sequence[tuple[float, str, str]]) -> None:

@@ -41,7 +41,7 @@ class MetricHistory:
                 self._steps, self._tests = _LineSample(self._most), _LineSample(self._most)
             texts = block.decode(errors="replace").split("\n")
             self._steps.add([text for text in texts if '"loss"' in text])
-            self._tests.add([text for text in texts if '"test_loss"' in text])
+            self._tests.add([text for text in texts if text and '"loss"' not in text])
         self.has_grown = has_changed and not is_new
         if has_changed:
             lines = map(line_of, [*self._steps.texts(), *self._tests.texts()])

@@ -6,9 +6,12 @@ metrics.jsonl contains them unchanged; dashboards get the same numbers with the 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import isnan
 from typing import Any
 
+from hpctrain.job.metrics import METRICS
 from hpctrain.run.reporters import rates
+from hpctrain.run.reporters.metric_curves import OF_EVERY_STEP, is_step
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
 
 _NAMES = {
@@ -64,11 +67,11 @@ class MetricLines(Reporter):
             {
                 "step": record.step,
                 "epoch": record.epoch,
-                "loss": record.loss,
+                "loss": record.loss if record.has_loss else None,
                 "accuracy": record.accuracy,
                 **record.more,
-                "learning_rate": record.learning_rate,
-                "samples_per_second": since.samples_per_second(),
+                "learning_rate": None if isnan(record.learning_rate) else record.learning_rate,
+                "samples_per_second": since.samples_per_second() if since.samples else None,
                 "seconds": since.mean_seconds(),
                 "bytes_sent": record.bytes_sent,
             }
@@ -99,5 +102,13 @@ def scalars(line: Mapping[str, Any]) -> dict[str, float]:
         if isinstance(value, Mapping):
             found |= {f"{key}/{part}": float(number) for part, number in value.items()}
         elif key != "step" and value is not None:
-            found[_NAMES.get(key, key)] = float(value)
+            found[_NAMES.get(key) or _name_of(key, of_step=is_step(line))] = float(value)
     return found
+
+
+def _name_of(key: str, *, of_step: bool) -> str:
+    """A script may use the same name in `run.step` and in `run.log`: these must not be one curve."""
+    name = key.removeprefix("test_")
+    if key in OF_EVERY_STEP or name in METRICS:
+        return key
+    return f"train/{key}" if of_step else key if name == key else f"test/{name}"

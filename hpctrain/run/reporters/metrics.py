@@ -12,7 +12,8 @@ An evaluation:
     {"step": 138, "epoch": 5, "test_loss": 0.0912, "test_accuracy": 0.967}
 
 with more numbers if a loss has other metrics (here with the prefix "test_"), or if a strategy reports some, e.g.
-"consensus_distance".
+"consensus_distance". The values of `run.step` are in the lines of steps; each `run.log` is a line like an evaluation.
+Only the line of a step has the key "loss", which is null if a script passes none.
 
 A number that is not finite is null, and so is the accuracy of a regression.
 """

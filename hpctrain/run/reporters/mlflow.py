@@ -31,6 +31,7 @@ _LINES_AT_ONCE, _PARAMETERS_AT_ONCE = 50, 100  # a server takes 1000 metrics and
 _LONGEST_PARAMETER = 500
 
 _SECRET = re.compile(r"(?i)token(?![a-z])|secret|passw|credential|(api|access|private)_?key|auth(?![a-z])")
+_NOT_IN_NAMES = re.compile(r"[^\w./ -]")  # MLflow would refuse the whole message
 _USER = re.compile(r"(?<=://)[^/@\s]*@")
 
 
@@ -145,7 +146,7 @@ class Sender:
         while self._lines:
             lines = [self._lines[place] for place in range(min(len(self._lines), _LINES_AT_ONCE))]
             metrics = [
-                entities.Metric(name, value, moment, line["step"])
+                entities.Metric(_NOT_IN_NAMES.sub("_", name), value, moment, line["step"])
                 for moment, line in lines
                 for name, value in scalars(line).items()
             ]

@@ -21,7 +21,7 @@ _REFRESH_SECONDS = 0.2
 
 
 class ProgressBar(Console):
-    """Epoch, bar, step and remaining time; below them loss, accuracy, speed and share of time in communication.
+    """Epoch, bar, step and remaining time; below them the metrics, speed and share of time in communication.
 
     The rank draws it between two steps, a few times a second: a separate thread would delay the training thread of rank
     0, and with it all ranks.
@@ -72,16 +72,19 @@ class ProgressBar(Console):
         from rich.text import Text
 
         assert self._info is not None, "on_start comes first"
-        total = self._info.total_steps
-        left = (total - record.step) * self._window.totals.seconds / self._window.totals.steps
+        total, epochs = self._info.total_steps, self._info.epochs
+        left = max(total - record.step, 0) * self._window.totals.seconds / self._window.totals.steps
         line = Table.grid(padding=(0, 2), expand=True)
         line.add_column(no_wrap=True)
         line.add_column(ratio=1)
         line.add_column(no_wrap=True)
+        # A script may not know its steps, or neither its epochs: then the bar pulses.
         line.add_row(
-            f"epoch {record.epoch + 1}/{self._info.epochs}",
-            Bar(total=total, completed=record.step),
-            f"{record.step:,}/{total:,}  {formatting.duration(left)} left",
+            f"epoch {record.epoch + 1}/{epochs}" if epochs else one_line(self._info.name),
+            Bar(total=total or epochs or None, completed=record.step if total else record.epoch),
+            f"{record.step:,}/{total:,}  {formatting.duration(left)} left" if total else f"{record.step:,} steps",
         )
-        state = Text(self._window.summary(), style="cyan", no_wrap=True, overflow="ellipsis")
+        state = Text(
+            encodable(one_line(self._window.summary()), self._stream), style="cyan", no_wrap=True, overflow="ellipsis"
+        )
         return Group(line, state, Text(""))  # Open MPI's launcher holds back a line until it ends

@@ -60,7 +60,8 @@ class Prometheus(MetricLines):
         """Report that the run has started."""
         super().on_start(info)
         self._labels = {"job": printable(info.name), "run": printable(str(info.run_dir.resolve()))}
-        self._values = {"ranks": info.world_size, "steps": info.total_steps, "step": info.first_step}
+        self._values = {"ranks": info.world_size, "step": info.first_step}
+        self._values |= {"steps": info.total_steps} if info.total_steps else {}
         self._publish()
 
     def write(self, line: Mapping[str, Any]) -> None:
@@ -93,12 +94,16 @@ class Prometheus(MetricLines):
         seconds = GaugeMetricFamily(
             "hpctrain_step_seconds", "Seconds of a step of rank 0 by section.", labels=[*names, "section"]
         )
+        taken = {"status", "step_seconds", "bytes_sent_total"}  # a script's name twice would spoil the whole file
         for name, value in self._values.items():
             group, _, section = name.partition("/")
             if group == "seconds":
                 seconds.add_metric([*here, section], value)
             elif name != "bytes_sent":
                 word = re.sub(r"\W", "_", name, flags=re.ASCII)
+                while word in taken:
+                    word += "_"
+                taken.add(word)
                 meaning = _MEANINGS.get(word, f"The newest {name} of the run's metrics.")
                 gauge = GaugeMetricFamily(f"hpctrain_{word}", meaning, labels=names)
                 gauge.add_metric(here, value)

@@ -7,7 +7,10 @@ from collections import deque
 from collections.abc import Sequence
 
 from hpctrain import formatting
+from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import StepRecord
+
+_MOST_FURTHER = 6  # values in a line, besides loss and accuracy
 
 
 class Totals:
@@ -68,12 +71,13 @@ class RecentSteps:
         return [self._records[place] for place in range(-min(self._steps, len(self._records)), 0)]
 
     def summary(self) -> str:
-        """Loss and accuracy of the newest steps, speed and share of communication over the window, in one line."""
+        """The metrics of the newest steps, speed and share of communication over the window, in one line."""
         newest, totals = self.newest, self.totals
         accuracy = mean_accuracy(newest)
-        parts = [f"{name} {formatting.loss(mean)}" for name, mean in shown_losses(newest).items()]
+        parts = [f"loss {formatting.loss(mean_loss(newest))}"] if any(record.has_loss for record in newest) else []
         if accuracy is not None:
-            parts.append(f"accuracy {formatting.percent(accuracy, 1):>5}")
+            parts.append(f"accuracy {metric_text('accuracy', accuracy, 1):>5}")
+        parts += [f"{name} {metric_text(name, mean, 1)}" for name, mean in further_means(newest).items()]
         if totals.samples or not totals.seconds:
             parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
         else:
@@ -90,13 +94,11 @@ def mean_loss(records: Sequence[StepRecord]) -> float:
     return _finite_mean([(record.loss, record.samples) for record in records])
 
 
-def shown_losses(records: Sequence[StepRecord]) -> dict[str, float]:
-    """The mean loss; for a script that calls none of its values "loss", the means of the first three."""
-    if not records or any(record.has_loss for record in records):
-        return {"loss": mean_loss(records)}
+def further_means(records: Sequence[StepRecord]) -> dict[str, float]:
+    """The means of the first few other values, such as the terms of a loss; a step need not have all."""
+    names = [*dict.fromkeys(name for record in records for name in record.more)][:_MOST_FURTHER]
     return {
-        name: _finite_mean([(record.more.get(name, math.nan), record.samples) for record in records])
-        for name in [*records[-1].more][:3]
+        name: _finite_mean([(record.more.get(name, math.nan), record.samples) for record in records]) for name in names
     }
 
 

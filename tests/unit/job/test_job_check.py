@@ -31,7 +31,10 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ),
         ("data.path=there.csv", 'data.source "digits" reads no files: set data.source, e.g. to "csv"'),
         ("data.path=x.npz", 'set data.source, e.g. to "npy"'),
-        ("data.target=y", "data.target only works with data.source=csv or parquet or npy or hdf5 or cifar or jsonl, but"),
+        (
+            "data.target=y",
+            "data.target only works with data.source=csv or parquet or npy or hdf5 or cifar or jsonl, but",
+        ),
         ("data.features=['a']", "data.features only works with data.source=csv or parquet or npy or hdf5, but"),
         (
             "data.source=stdlib data.path=x model.kind=transformer",

@@ -72,9 +72,8 @@ def test_what_is_drawn_is_what_was_logged() -> None:
     assert [text.get_text() for text in figure.axes[3].texts][:2] == ["compute 65%", "communication 32%"]
 
 
-def test_no_step_no_picture(tmp_path: Path) -> None:
+def test_no_line_no_picture(tmp_path: Path) -> None:
     assert curves(tmp_path, []) == []
-    assert curves(tmp_path, [evaluation(1)]) == []
     assert not (tmp_path / "curves.png").exists()
 
 
@@ -97,3 +96,16 @@ def test_a_full_disk_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     (note,) = curves(tmp_path, [step(1)])
     assert "curves.png was not drawn: No space left on device" in note
     assert [path.name for path in tmp_path.iterdir()] == ["metrics.jsonl"]
+
+
+def test_a_script_has_a_panel_for_each_of_its_values() -> None:
+    of_step = {"loss": None, "accuracy": None, "learning_rate": None, "seconds": {"compute": 0.1}}
+    lines = [{"step": 1, **of_step, "heat_flux": 2.0, "rmse": 3.0}, {"step": 1, "rmse": 4.0, "test_accuracy": 93.0}]
+    panels = {axes.get_title("left"): [text.get_text() for text in axes.texts] for axes in draw(lines, "rain").axes}
+    assert [*panels.items()] == [
+        ("accuracy", ["test 93"]),
+        ("rmse", ["train 3", "logged 4"]),
+        ("heat flux", ["train 2"]),
+        ("time per step, ms", ["compute 100%"]),
+    ]
+    assert [axes.get_title("left") for axes in draw([{"step": 0, "rmse": 1.0}], "rain").axes] == ["rmse"]

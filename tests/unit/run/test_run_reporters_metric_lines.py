@@ -42,3 +42,8 @@ def test_a_problem_is_told_once() -> None:
     note("a")
     note("b")
     assert told == ["a"]
+
+
+def test_values_of_steps_and_results_of_one_name_are_apart() -> None:
+    assert scalars({"step": 1, "loss": None, "rmse": 1.0, "learning_rate": None}) == {"train/rmse": 1.0}
+    assert scalars({"step": 1, "rmse": 2.0, "test_rmse": 3.0}) == {"rmse": 2.0, "test/rmse": 3.0}

@@ -71,7 +71,7 @@ def test_steps_without_a_finite_loss_do_not_count() -> None:
     ("values", "shown"),
     [
         ({"loss": 0.5, "accuracy": 0.25}, "loss 0.5000  accuracy 25.0%"),
-        ({"loss": math.nan, "accuracy": None, "more": {"critic": 2.0}}, "loss nan"),
+        ({"loss": math.nan, "accuracy": None, "more": {"critic": 2.0}}, "loss nan  critic 2.0000"),
         ({"loss": math.nan, "accuracy": None, "more": {"critic": 2.0}, "has_loss": False}, "critic 2.0000"),
     ],
 )

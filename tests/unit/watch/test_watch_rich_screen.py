@@ -139,3 +139,14 @@ def test_it_fits(
     for line in screen:
         assert cell_len(line.plain) <= width
         assert "\n" not in line.plain
+
+
+def test_a_script_without_totals_loss_samples_and_learning_rate() -> None:
+    info = replace(INFO, total_steps=0, epochs=0, strategy="", model="", how_to_continue="the same command")
+    of_step = {"loss": None, "learning_rate": None, "samples_per_second": None, "seconds": {"compute": 0.5}}
+    entries = [{"step": 10, **of_step, "data": 2.0, "physics": 3.0}, {"step": 10, "epoch": 0, "rmse": 0.25}]
+    screen = texts(replace(snapshot(info=info), lines=entries))
+    assert screen[:2] == ["job  running  step 10", "4 ranks on 2 nodes; cpu; srun"]
+    assert screen[4].split() == ["rmse", "logged", "0.25", "data", "train", "2"]
+    assert "physics  train 3" in screen
+    assert "speed  500 ms a step" in screen
