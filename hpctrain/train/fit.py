@@ -79,8 +79,9 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
         raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
     own = [*map(str, settings)]
     request, kind = parse([*own, *outer_settings(own)]), type(task)
-    script = Path(sys.argv[0]).stem
-    module = script if kind.__module__ == "__main__" and script.isidentifier() and script.isascii() else kind.__module__
+    module = Path(sys.argv[0]).stem if kind.__module__ == "__main__" else kind.__module__
+    if not (module.isascii() and all(map(str.isidentifier, module.split(".")))):  # such as train-v2.py
+        module = "__main__"
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
     overrides = [f"task.factory={module}:{kind.__name__}", *name, *request.overrides]
     if joined() is None:  # these settings only have an effect in the first call

@@ -319,3 +319,9 @@ def test_a_sample_whose_loss_is_no_number_is_named_or_skipped(group, folder, set
 def test_bad_tasks_are_refused_on_all_ranks(folder, methods, settings, message):
     with pytest.raises(hpctrain.InputError, match=message):
         fit(type("Bad", (Words,), methods)(), folder, *settings)
+
+
+@pytest.mark.most_ranks(2)
+def test_a_task_needs_no_module_that_can_be_imported(folder):
+    fit(type("Loaded", (Words,), {"__module__": "<run_path>"})(), folder, "training.max_steps=1")
+    assert json.loads((folder / "job.json").read_text())["task"]["factory"] == "__main__:Loaded"
