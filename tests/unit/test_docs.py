@@ -1,4 +1,4 @@
-"""What the pages say is there is there: links, settings, job examples, modules, files, and README's diff.
+"""What the pages say is there is there: links, settings, job examples, modules, files, and the diff of loops.
 
 The pages describe the present, so they have no dates.
 """
@@ -71,9 +71,11 @@ def test_settings_are_settings(page: Path) -> None:
     sections = {name: field.default for name, field in Job.model_fields.items()}
     named = re.compile(rf"(?<![\w./-])({'|'.join(sections)})\.([a-z]\w*)(?![\w.(])")
     files = {"md", "py", "toml", "json", "safetensors", "state"}  # the last one is torch's `optimizer.state`
+    of_objects = {"run": {*dir(hpctrain.Run), *hpctrain.Run.__annotations__, "num_steps"}}
     for text in code(page):
         for section, key in named.findall(text):
-            assert key in {*type(sections[section]).model_fields, *files}, f"{page}: {section}.{key}"
+            known = {*type(sections[section]).model_fields, *files, *of_objects.get(section, ())}
+            assert key in known, f"{page}: {section}.{key}"
 
 
 @each_page
@@ -123,10 +125,12 @@ def test_extras_are_those_of_the_package() -> None:
             assert set(extras.split(",")) <= known.keys(), f"{page}: {extras}"
 
 
-def test_the_diff_in_readme_is_that_of_the_examples() -> None:
+def test_the_diff_of_loops_is_that_of_the_examples() -> None:
     names = ["examples/plain_loop.py", "examples/distributed_loop.py"]
     plain, distributed = ((ROOT / name).read_text().splitlines(keepends=True) for name in names)
-    assert fences(ROOT / "README.md", "diff") == ["".join(difflib.unified_diff(plain, distributed, *names))]
+    assert fences(ROOT / "docs" / "howto" / "own_loop.md", "diff") == [
+        "".join(difflib.unified_diff(plain, distributed, *names))
+    ]
 
 
 def test_every_command_is_in_the_list_of_commands(capsys: pytest.CaptureFixture[str]) -> None:

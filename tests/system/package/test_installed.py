@@ -137,6 +137,8 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
 
     expected_output = {
         "new job digits_mlp": "wrote digits_mlp.toml",
+        "new task rain": "wrote rain.py\nwrote rain.toml",
+        "new loop": "wrote my_loop.py",
         "new site cpu": "wrote cpu.toml",
         "new example collectives": "wrote collectives.py",
         "local -n 3 collectives.py": "mean 2.0",
@@ -155,6 +157,14 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
     for line, expected in expected_output.items():
         assert expected in shell(f"hpctrain {line}"), line
     assert "<svg" in (tmp_path / "study" / "report.html").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installed", ["git"], indirect=True)
+@pytest.mark.parametrize("kind", ["task", "loop"])
+def test_a_starting_point_runs_as_it_says(shell, kind):
+    command = shell(f"hpctrain new {kind}").partition("run it with: ")[2]
+    assert "completed: 80 of 80 steps" in shell(command)
 
 
 def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):

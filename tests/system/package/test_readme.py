@@ -1,9 +1,9 @@
-"""README does what it says: its commands work as they are printed, and its two loops learn the same.
+"""README and the pages for your own code do what they say: commands work as printed, and the loops learn the same.
 
-Blocks that README marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
-repository, only a table like the one that README speaks of. Three things make that quick: each training
-gets `training.max_steps=3` appended, `model.engine=numpy` as well unless it has a torch model of its own, and only the
-one that goes on, whose files are looked at, draws curves.
+Blocks that a page marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
+repository, only a table like the one that README speaks of. Three things make README quick: each training
+gets `training.max_steps=3` appended, `model.engine=numpy` as well unless it is a task, and only the one that goes on,
+whose files are looked at, draws curves.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def folder(tmp_path: Path, readme: str) -> Path:
 def shortened(command: str) -> str:
     if "hpctrain.train" not in command or "--help" in command:
         return command
-    engine = "" if "model.factory" in command else " model.engine=numpy"
+    engine = "" if "task" in command else " model.engine=numpy"
     curves = "" if "run.resume" in command else " run.curves=false"
     return f"{command} training.max_steps=3{engine}{curves}"
 
@@ -64,16 +64,33 @@ def loss(output: str) -> float:
     return float(number)
 
 
-def test_the_commands_work_as_printed(launch: Callable, repository: Path, folder: Path, readme: str) -> None:
+def run_commands(launch: Callable, page: str, folder: Path, change: Callable[[str], str] = str) -> list[str]:
+    """What each has printed."""
     printed = []
-    for command, output in commands(readme):
-        done = launch("sh", "-c", shortened(command), cwd=folder, timeout=SECONDS)
+    for command, output in commands(page):
+        done = launch("sh", "-c", change(command), cwd=folder, timeout=SECONDS)
         assert done.returncode == 0, command
         if "test loss" in output:  # other processors round otherwise
             assert loss(done.stdout) == pytest.approx(loss(output), rel=1e-3), command
         elif output:
             assert done.stdout == output, command
         printed.append(done.stdout)
+    return printed
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "collectives",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("run", "task", "own_loop", "own_model", "examples")),
+    ],
+)
+def test_the_commands_of_a_page_work(launch: Callable, repository: Path, tmp_path: Path, name: str) -> None:
+    assert len(run_commands(launch, (repository / "docs" / "howto" / f"{name}.md").read_text(), tmp_path)) >= 2
+
+
+def test_the_commands_work_as_printed(launch: Callable, repository: Path, folder: Path, readme: str) -> None:
+    printed = run_commands(launch, readme, folder, shortened)
     assert_the_first_screen_is_of_today(readme, next(output for output in printed if "  digits_cnn\n" in output))
     assert_the_run_directory_is_documented(folder / "runs" / "digits_cnn" / "latest", repository)
 
