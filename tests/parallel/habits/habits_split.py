@@ -365,6 +365,7 @@ def penalty_inside_attention(model, optimizer, loop):
 @habit(works=with_calls)
 def compile_step_with_penalty(model, optimizer, loop):
     """`torch.compile` of a function with the model, a hook and a penalty on weights."""
+    torch.compiler.reset()  # or it would use the graph of one process, whose model has no hooks of hpctrain
     kept = []
     model.blocks[0].activation.register_forward_hook(lambda _, __, output: kept.append(output))
 
