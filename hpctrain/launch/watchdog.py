@@ -29,6 +29,7 @@ class Watchdog:
     def __init__(self, rank: int, size: int) -> None:
         self.recorder = FlightRecorder(rank, size)
         self._watch: StallWatch | None = None
+        self._temporary: Path | None = None
         self._after_loss: Then | None = None
 
     def watch_stalls(self, comm: Communicator, seconds: float, then: Then, log: Path | None = None) -> None:
@@ -65,11 +66,17 @@ class Watchdog:
             name = f"hpctrain-{job}-rank-{self.recorder.rank:04d}-{os.getpid()}.flight"
             with contextlib.suppress(OSError):  # the recording is optional
                 self.recorder.record_to(Path(tempfile.gettempdir()) / name)
+                self._temporary = self.recorder.path
                 atexit.register(self._forget, os.getpid())
 
+    def record_to(self, path: Path) -> None:
+        """Record to a file that stays, in place of a temporary one. Raises OSError."""
+        self.recorder.record_to(path)
+        self._forget(os.getpid())
+
     def _forget(self, pid: int) -> None:
-        if pid == os.getpid() and self.recorder.path is not None:  # a forked process is not the one that records
-            self.recorder.path.unlink(missing_ok=True)
+        if pid == os.getpid() and self._temporary is not None:  # a forked process is not the one that records
+            self._temporary.unlink(missing_ok=True)
 
 
 @cache

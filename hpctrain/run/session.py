@@ -76,7 +76,7 @@ class Session:
 
         world.watchdog.watch_peers(world.group.node_comm, after_loss)
         try:
-            world.watchdog.recorder.record_to(run_dir.flight(world.group.rank))
+            world.watchdog.record_to(run_dir.flight(world.group.rank))
         except OSError as error:
             log.warning("no flight record: %s", error)
         world.watchdog.watch_stalls(world.comm, comm.stall_seconds, after, run_dir.stalls)

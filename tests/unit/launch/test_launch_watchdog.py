@@ -29,6 +29,12 @@ def test_a_script_has_a_record_while_it_runs_and_leaves_none(tmp_path: Path) -> 
     assert list(tmp_path.iterdir()) == []
 
 
+def test_the_record_of_a_script_with_a_run_stays_in_its_directory(tmp_path: Path) -> None:
+    run(f"import hpctrain\nwith hpctrain.Run(dir={str(tmp_path / 'run')!r}) as run: run.world.barrier()", tmp_path)
+    assert [*tmp_path.rglob("*.flight")] == [tmp_path / "run" / "logs" / "rank-0000.flight"]
+    assert "barrier" in [record.name for record in read(tmp_path / "run" / "logs" / "rank-0000.flight").records]
+
+
 def test_a_script_that_does_not_come_to_its_end_leaves_its_record(tmp_path: Path) -> None:
     run("import hpctrain, os; hpctrain.init().barrier(); os.abort()", tmp_path)
     (path,) = tmp_path.glob("*.flight")
