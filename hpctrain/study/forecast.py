@@ -60,7 +60,10 @@ def growth(first: tuple[int, float], larger: tuple[int, float]) -> float:
     """The factor by which the number of ranks for each sample grows: an ideal step is shorter by this factor.
 
     Worlds are (number of ranks, samples of a step). The efficiency of steps of T seconds is T(first) / (growth T).
+    Steps whose samples are not known, 0, count as the same work.
     """
+    if not first[1] or not larger[1]:
+        return larger[0] / first[0]
     return larger[0] * first[1] / (first[0] * larger[1])
 
 

@@ -262,13 +262,19 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
         _median(runs, "training_steps"),
         int(_median(runs, "cores")),
         int(_median(runs, "gpus")),
-        {name: estimate(lambda own: own, values) for name in METRICS if (values := _last(runs, name))},
+        {name: estimate(lambda own: own, values) for name in _metrics(runs) if (values := _last(runs, name))},
     )
+
+
+def _metrics(runs: Iterable[StudyRun]) -> list[str]:
+    """Those of built-in jobs, then the results of a task or script."""
+    own = (name for run in runs for name in run.final or () if not name.startswith("train_"))
+    return [*dict.fromkeys([*METRICS, *(name.removeprefix("test_") for name in own)])]
 
 
 def _last(runs: Iterable[StudyRun], metric: str) -> list[float]:
     """Metrics of the last evaluations."""
-    found = ((run.final or {}).get(f"test_{metric}") for run in runs)
+    found = (run.final.get(f"test_{metric}", run.final.get(metric)) for run in runs if run.final)
     return [value for value in found if value is not None and isfinite(value)]
 
 

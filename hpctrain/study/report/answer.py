@@ -58,6 +58,8 @@ def key_numbers(found: Findings) -> list[KeyNumber]:
     fastest = max((series.largest for series in found.lead), key=lambda world: world.samples_per_second.value)
     rate = fastest.samples_per_second.text(formatting.number)
     last = [KeyNumber(rate, "samples a second", _where(found, fastest)), _completed(found)]
+    if not found.has_samples:
+        last[0] = KeyNumber(fastest.seconds.text(formatting.seconds), "a step", _where(found, fastest))
     return [*shown, *(reversed(last) if found.unfinished else last)][:_MOST_NUMBERS]
 
 
@@ -73,10 +75,11 @@ def choice(found: Findings) -> str:
     missing = [other for variant, other in found.names.items() if variant not in worlds]
     without = f" No run of {formatting.listed(missing)} with more than one rank completed." if missing else ""
     reaches = f"reaches {found.study.target} in the fewest node-hours"
+    speed = f"{'samples' if found.has_samples else 'steps'} a second"
     if not chosen.rivals:
-        return f"{name} {reaches if chosen.by_cost else 'does the most samples a second'} {where}.{without}"
+        return f"{name} {reaches if chosen.by_cost else f'does the most {speed}'} {where}.{without}"
     together = formatting.listed([name, *(found.names[rival] for rival in chosen.rivals)])
-    measure = f"node-hours to {found.study.target}" if chosen.by_cost else "samples a second"
+    measure = f"node-hours to {found.study.target}" if chosen.by_cost else speed
     alone = min(world.completed for world in worlds.values()) == 1
     return (
         f"{together} do not differ significantly in {measure} {where}: "
@@ -149,6 +152,8 @@ def _whole_training(found: Findings) -> list[str]:
 
 def batch(mode: Scaling, world: ScalingPoint) -> str:
     """The constant batch of a mode, as text."""
+    if not world.batch_size:
+        return "steps whose samples are not counted"
     if mode is Scaling.STRONG:
         return f"a global batch of {formatting.count(world.batch_size, 'sample')}"
     return f"{formatting.count(world.batch_size // world.ranks, 'sample')} a rank"

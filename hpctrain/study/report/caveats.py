@@ -16,6 +16,11 @@ def caveats(found: Findings) -> Iterator[str]:
     worlds = [world for series in found.series for world in series.worlds]
     if not worlds:
         return
+    if not found.has_samples:
+        yield (
+            "The script does not use run.loader, so its samples are not known. Speed-up and efficiency assume that "
+            "the ranks divide the work of a step; they are too low if each rank adds samples of its own."
+        )
     yield from _noise(found)
     yield from _other_cores(found)
     crowded = [world for world in worlds if world.is_crowded]
@@ -53,9 +58,10 @@ def _noise(found: Findings) -> Iterator[str]:
     variant, ranks, batch = worst = max(steps, key=lambda of: steps[of].high / steps[of].low)
     if steps[worst].is_noisy:
         of = f" of {found.names[variant]}" if found.compares else ""
+        samples = f" and {formatting.count(batch, 'sample')}" if batch else ""
         yield (
             f"Repeated runs differ too much for conclusions: a step{of} with "
-            f"{formatting.count(ranks, 'rank')} and {formatting.count(batch, 'sample')} takes "
+            f"{formatting.count(ranks, 'rank')}{samples} takes "
             f"{steps[worst].text(formatting.seconds)}. Measure again on an idle machine, with more steps."
         )
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from hpctrain import formatting
-from hpctrain.job.metrics import MORE_IS_BETTER, SHARES
+from hpctrain.job.metrics import METRICS, MORE_IS_BETTER, SHARES
+from hpctrain.plotting import drawable
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Forecast, Scaling
 from hpctrain.study.report import charts
 from hpctrain.study.report.charts import Bar, ScalingCurve
@@ -74,10 +75,11 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     _efficiency_axis(axes)
     yield drawn("efficiency", f"Efficiency with intervals; below {LEAST_EFFICIENCY:.0%} it does not pay.", figure, axes)
 
-    figure, axes = against_ranks("Throughput", lambda world: world.samples_per_second)
-    charts.decades(axes, formatting.round_number)
-    axes.set_ylabel("samples a second, all ranks", color=QUIET, fontsize=9)
-    yield drawn("throughput", "Samples a second of all ranks together.", figure, axes)
+    if found.has_samples:
+        figure, axes = against_ranks("Throughput", lambda world: world.samples_per_second)
+        charts.decades(axes, formatting.round_number)
+        axes.set_ylabel("samples a second, all ranks", color=QUIET, fontsize=9)
+        yield drawn("throughput", "Samples a second of all ranks together.", figure, axes)
 
     most = max(world.peak_rss_bytes for series in group for world in series.worlds)
     unit, size = ("GiB", 2.0**30) if most >= 2**30 else ("MiB", 2.0**20)
@@ -87,14 +89,16 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     yield drawn("memory", "Resident memory of the rank that held most, at its peak.", figure, axes)
 
     if any(found.metric in world.learned for series in group for world in series.worlds):
-        name = found.metric.replace("_", " ")
-        figure, axes = against_ranks(f"Test {name}", lambda world: world.learned.get(found.metric))
-        in_percent = found.metric in SHARES
+        name, label = found.metric.replace("_", " "), drawable(found.label(found.metric))
+        figure, axes = against_ranks(label[:1].upper() + label[1:], lambda world: world.learned.get(found.metric))
+        values = [world.learned.get(found.metric) for series in group for world in series.worlds]
+        in_percent = found.metric in SHARES and all(value.high <= 1 for value in values if value)
         charts.levels(
             axes, lambda value: formatting.percent(value, 1) if in_percent else formatting.round_number(value)
         )
-        way = "more" if found.metric in MORE_IS_BETTER else "less"
-        yield drawn("learned", f"The {name} on test data at the end of each run; {way} is better.", figure, axes)
+        way = f"; {'more' if found.metric in MORE_IS_BETTER else 'less'} is better" * (found.metric in METRICS)
+        where = " on test data" * label.startswith("test ")
+        yield drawn("learned", f"The {name}{where} at the end of each run{way}.", figure, axes)
 
     if any(world.node_hours for series in group for world in series.worlds):
         largest = max(world.node_hours.high for series in group for world in series.worlds if world.node_hours)

@@ -101,8 +101,11 @@ class Findings:
                 best = min(by_cost, key=lambda variant: by_cost[variant].value)
                 rivals = [variant for variant, cost in by_cost.items() if not cost.is_apart_from(by_cost[best])]
             else:
-                rates = {variant: world.samples_per_second for variant, world in worlds.items()}
-                best = max(rates, key=lambda variant: rates[variant].value)
+                rates = {
+                    variant: world.samples_per_second if self.has_samples else world.seconds
+                    for variant, world in worlds.items()
+                }
+                best = (max if self.has_samples else min)(rates, key=lambda variant: rates[variant].value)
                 rivals = [variant for variant, rate in rates.items() if not rate.is_apart_from(rates[best])]
             others = tuple(variant for variant in rivals if variant != best)
             return BestVariant(best, mode, ranks, others, bool(by_cost))
@@ -124,9 +127,19 @@ class Findings:
     @cached_property
     def metric(self) -> str:
         """The metric of evaluations that figures show; "" if there were none."""
-        asked = self.study.target.partition("=")[0].removeprefix("test_")
+        asked = self.study.target.partition("=")[0].removeprefix("test_").rstrip("<>")
         names = dict.fromkeys(name for series in self.series for world in series.worlds for name in world.learned)
         return asked if asked in names else next(iter(names), "")
+
+    def label(self, metric: str) -> str:
+        """E.g. "test loss"; what a script has logged need not be of test data."""
+        is_test = any(f"test_{metric}" in (run.final or ()) for run in self.study.runs)
+        return f"{'test ' * is_test}{metric.replace('_', ' ')}"
+
+    @property
+    def has_samples(self) -> bool:
+        """Whether the samples of steps are known: a script without a loader does not count them."""
+        return all(world.batch_size for series in self.series for world in series.worlds)
 
     @property
     def modes(self) -> tuple[Scaling, ...]:

@@ -37,11 +37,11 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
         target = found.study.target
         rows = tuple(_measured(world, target) for world in series.worlds)
         tables.append(Table(f"Measured{name}", _head("ranks", target), rows, lost if series.lost else ""))
-        if all(world.training_steps for world in series.worlds):
+        if all(world.training_steps and world.steps_per_epoch for world in series.worlds):
             tables.append(_costs(f"What training costs{name}", series))
         tables.append(_breakdown(f"Where a step's time goes{name}", series))
         tables += _learned(
-            f"What runs have learned{name}", "ranks", [(f"{each.ranks:,}", each) for each in series.worlds]
+            found, f"What runs have learned{name}", "ranks", [(f"{each.ranks:,}", each) for each in series.worlds]
         )
     return tables
 
@@ -63,7 +63,7 @@ def compared_learning(found: Findings, mode: Scaling) -> list[Table]:
     ranks, group = found.compared(mode)
     rows = [(found.names[series.variant], series.at(ranks)) for series in group] if ranks and len(group) > 1 else []
     where = f"{formatting.count(ranks, 'rank')}, {mode.value} scaling"
-    return _learned(f"What runs have learned, {where}", "variant", rows)
+    return _learned(found, f"What runs have learned, {where}", "variant", rows)
 
 
 def paying(found: Findings) -> Table:
@@ -156,7 +156,7 @@ def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
         f"{world.completed} of {world.asked}",
         world.seconds.text(formatting.seconds),
         formatting.seconds(world.p90_seconds),
-        world.samples_per_second.text(formatting.number),
+        world.samples_per_second.text(formatting.number) if world.batch_size else "not known",
         world.speedup.text(formatting.number),
         world.efficiency.text(formatting.percent),
         formatting.binary_size(world.peak_rss_bytes),
@@ -204,11 +204,14 @@ def _breakdown(title: str, series: Series) -> Table:
     return Table(title, ("ranks", *PARTS), rows)
 
 
-def _learned(title: str, first: str, worlds: Sequence[tuple[str, ScalingPoint]]) -> list[Table]:
+def _learned(found: Findings, title: str, first: str, worlds: Sequence[tuple[str, ScalingPoint]]) -> list[Table]:
     """Metrics of test data at the end of runs, a row for each world; no table if none was evaluated."""
     names = [*dict.fromkeys(name for _, world in worlds for name in world.learned)]
-    rows = tuple((label, f"{world.batch_size:,}", *(_metric(name, world) for name in names)) for label, world in worlds)
-    head = (first, "global batch", *(f"test {name.replace('_', ' ')}" for name in names))
+    rows = tuple(
+        (label, f"{world.batch_size:,}" if world.batch_size else "not known", *(_metric(name, world) for name in names))
+        for label, world in worlds
+    )
+    head = (first, "global batch", *map(found.label, names))
     return [Table(title, head, rows)] if names else []
 
 
@@ -216,7 +219,7 @@ def _metric(name: str, world: ScalingPoint) -> str:
     if name not in world.learned:
         return "not evaluated"
     return world.learned[name].text(
-        lambda value: formatting.percent(value, 1) if name in SHARES else formatting.loss(value)
+        lambda value: formatting.percent(value, 1) if name in SHARES and value <= 1 else formatting.loss(value)
     )
 
 

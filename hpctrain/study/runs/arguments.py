@@ -16,6 +16,7 @@ from hpctrain.job.command_line import refuse_credentials
 from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import add_site_flags, site_of
+from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import shell_line
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
@@ -28,6 +29,10 @@ _DESCRIPTION = """\
 Run a job on several numbers of ranks, and write a report of how it scales:
 
   python -m hpctrain.study jobs/digits_cnn.toml --ranks 1,2,4 --steps 200 --out studies/digits
+
+A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own arguments:
+
+  python -m hpctrain.study --ranks 1,2,4 --steps 50 -- rain.py --lr 3e-4
 
 Afterwards, with the directory DIR of a study:
 
@@ -71,7 +76,8 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
     """Parse a command line. Raises InputError."""
     if arguments and arguments[0] in _OLD:
         return _old(arguments[0], arguments[1:])
-    given = _new_parser().parse_intermixed_args(arguments)
+    own, script = split_script(arguments)
+    given = _new_parser().parse_intermixed_args(own)
     for name in _FOR_SUBMIT:
         if getattr(given, name) and not given.submit:
             raise InputError(f"--{name.replace('_', '-')} is for --submit: omit it, or add --submit")
@@ -83,7 +89,7 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
         raise InputError("--launcher is for runs started here: with --submit the site profile (--site) sets it")
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
-    asked = _asked(given, arguments)
+    asked = _asked(given, arguments, script)
     if not (given.launcher or given.submit):
         check_count(max(asked.ranks), RANKS_OF_A_NODE, "ranks on this machine (--ranks without --launcher or --submit)")
     num_runs = len(asked.ranks) * len(asked.modes) * len(asked.variants) * asked.repeats
@@ -91,17 +97,17 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
     return NewStudy(asked, _slurm(given) if given.submit else None, given.dry_run)
 
 
-def _asked(given: argparse.Namespace, arguments: Sequence[str]) -> StudyOptions:
-    request = parse_job(given.job)
+def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScript | None) -> StudyOptions:
+    request = parse_job(script.settings(given.job) if script else given.job)
     refuse_credentials([*request.overrides, *given.compare], "the plan of the study")
     if given.target:
         Target.of(given.target)
-    name = load_job(request.job, request.overrides).run.name
+    name = (script.partial_job(request.overrides) if script else load_job(request.job, request.overrides)).run.name
     return StudyOptions(
         job=request.job or "",
         overrides=request.overrides,
         ranks=given.ranks,
-        modes=tuple(dict.fromkeys(map(Scaling, given.mode or ["strong", "weak"]))),
+        modes=tuple(dict.fromkeys(map(Scaling, given.mode or (["strong"] if script else ["strong", "weak"])))),
         repeats=given.repeats,
         variants=variants_of(given.compare),
         out=given.out or Path("runs") / name / "study",
@@ -111,6 +117,7 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str]) -> StudyOptions:
         launcher=given.launcher,
         forecast=ForecastOptions(tuple(dict.fromkeys(map(Scaling, given.forecast))), _link(given.link)),
         command=f"{_PROGRAM} {shell_line(arguments)}",
+        script=script,
     )
 
 
@@ -128,7 +135,7 @@ def _new_parser() -> Parser:
         "--mode",
         action="append",
         choices=[mode.value for mode in Scaling],
-        help="scaling with the same global batch (strong) or the same batch per rank (weak); default: both",
+        help="the same global batch (strong) or batch per rank (weak); default: both, for a script strong",
     )
     what.add_argument("--repeats", type=positive, default=5, metavar="N", help="repeats of each run (default: 5)")
     what.add_argument(

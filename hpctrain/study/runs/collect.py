@@ -20,6 +20,7 @@ from hpctrain.study.runs.finished import FinishedRun, merged
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.read import finished_run
 from hpctrain.study.runs.run_missing import read_all
+from hpctrain.study.runs.script_runs import notes_on_batches
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 
 OF_FORECASTS = "Forecasts are for nodes that have the cores for all their ranks."
@@ -79,6 +80,8 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) ->
     measured = MeasuredRuns.of(plan, out)
     fits = {variant: fit(runs) for variant, runs in measured.by_variant.items()}
     forecasts, refused = forecast_all(fits, measured, asked)
+    runs = read_all(plan, out)
+    of_script = notes_on_batches(runs) if plan.script else ()
     return Study(
         name=plan.name,
         description=tuple(_description(measured)),
@@ -86,12 +89,18 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) ->
         began=_time(measured, min),
         ended=_time(measured, max),
         target=plan.target,
-        runs=tuple(read_all(plan, out)),
+        runs=tuple(runs),
         environment=measured.finished[-1][1].environment if measured.finished else {},
         fits=fits,
         forecasts=forecasts,
         link=_link_in_words(asked.link) if forecasts else "",
-        notes=(*measured.notes, *refused, *([OF_FORECASTS] if forecasts else []), *_notes_on_machines(measured)),
+        notes=(
+            *of_script,
+            *measured.notes,
+            *refused,
+            *([OF_FORECASTS] if forecasts else []),
+            *_notes_on_machines(measured),
+        ),
     )
 
 
@@ -148,12 +157,15 @@ def _link_in_words(name: str) -> str:
 def _description(measured: MeasuredRuns) -> Iterator[str]:
     """A line each for the model, the data and the strategy, if they are the same in all runs."""
     descriptions = [
-        {**{name: run.summary[name] for name in ("model", "data", "strategy")}, "optimizer": run.job.optimizer.name}
+        {
+            **{name: run.summary[name] for name in ("model", "data", "strategy")},
+            "optimizer": "" if run.is_own_loop or run.job.task.factory else run.job.optimizer.name,  # may be their own
+        }
         for _, run in measured.finished
     ]
     for name in descriptions[0] if descriptions else ():
         values = {each[name] for each in descriptions}
-        if len(values) == 1:  # the tables of variants show the differences
+        if len(values) == 1 and all(values):  # the tables of variants show the differences
             yield f"{name}: {values.pop()}"
 
 

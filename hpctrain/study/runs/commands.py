@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
-from hpctrain.job.load import load_job
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.launch.slurm.resources import this_python
@@ -21,7 +20,7 @@ from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
-from hpctrain.study.runs.options import ForecastOptions
+from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing
 from hpctrain.study.runs.slurm_jobs import base_batch, jobs_of, keep_nodes, launcher_of, submit
 from hpctrain.study.runs.study_plan import StudyPlan, keep_plan, make_plan, read_plan
@@ -40,7 +39,8 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
             f"{shell.name} has started this process, but a study starts its own ranks: run it without a launcher"
         )
     launcher = asked.launcher or find_launcher()
-    job = load_job(asked.job or None, asked.overrides)
+    job = asked.load_job()
+    _check_script(asked, has_this_python=not asked.launcher)
     as_asked = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
     plan = continued(as_asked, asked.out)
     if new.dry_run:
@@ -54,7 +54,8 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
 def submit_new(new: NewStudy) -> int:
     """Put a study into Slurm's queue."""
     assert new.slurm is not None
-    variants = [load_job(new.asked.job or None, [*new.asked.overrides, *variant]) for variant in new.asked.variants]
+    variants = [new.asked.load_job(variant) for variant in new.asked.variants]
+    _check_script(new.asked, has_this_python=not (new.slurm.site.modules or new.slurm.site.setup))
     job = max(variants, key=lambda job: job.run.threads)  # the variant whose ranks need the most cores
     base = base_batch(new.slurm, job, max(new.asked.ranks), new.asked.ranks_per_node, this_python())
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
@@ -76,6 +77,13 @@ def submit_new(new: NewStudy) -> int:
     folder = shell_line([str(asked.out)])
     say(f"each job updates {asked.out}/report.html; `python -m hpctrain.study report {folder}` does so too")
     return 0
+
+
+def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:
+    if asked.script:
+        asked.script.check(has_this_python=has_this_python)
+        if warning := asked.script.warning():
+            say(f"hpctrain: {warning}", file=sys.stderr)
 
 
 def ask_old(old: ExistingStudy, start: Launch = launch) -> int:

@@ -19,6 +19,8 @@ from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
 from hpctrain.job.unused import missing_kind
 from hpctrain.launch.directory_lock import LOCK
+from hpctrain.launch.user_script import UserScript
+from hpctrain.printable import shell_line
 from hpctrain.run_dir.moved_paths import PATH_SETTINGS, moved_root, present_path, with_present_paths
 from hpctrain.study.runs.launch import find_launcher, is_found_launcher
 from hpctrain.study.runs.study_plan import STUDY, PlannedRun, StudyPlan, read_plan
@@ -43,7 +45,8 @@ def as_it_is_here(plan: StudyPlan, out: Path) -> StudyPlan:
         *([then] if os.path.isdir(then) else []),
     ]
     job = present_path(plan.job, out, folders)
-    folder = next((folder for folder in folders if os.path.exists(folder / plan.job)), folders[0])
+    needed = _path_of_script(plan) if plan.script else [plan.job]
+    folder = next((folder for folder in folders if any(os.path.exists(folder / path) for path in needed)), folders[0])
     if job and not Path(plan.job).is_absolute() and job.endswith(f"/{plan.job}"):
         folder, job = Path(job.removesuffix(plan.job)), plan.job
     if job and not os.path.exists(folder / job):
@@ -55,6 +58,13 @@ def as_it_is_here(plan: StudyPlan, out: Path) -> StudyPlan:
         launcher = find_launcher() if is_found_launcher(plan.launcher) else ""
         plan = replace(plan, python=shlex.quote(sys.executable), launcher=launcher or plan.launcher)
     return replace(plan, folder=str(folder), job=job)
+
+
+def _path_of_script(plan: StudyPlan) -> list[str]:
+    """What the working directory has if it has the script."""
+    script = UserScript.of(plan.script)
+    package = script.target.partition(".")[0]
+    return [package, f"{package}.py"] if script.is_module else [script.target]
 
 
 def continued(plan: StudyPlan, out: Path, there: StudyPlan | None = None) -> StudyPlan:
@@ -72,6 +82,7 @@ def continued(plan: StudyPlan, out: Path, there: StudyPlan | None = None) -> Stu
     differences = [
         f"{what} is {new!r}, and was {old!r}"
         for what, new, old, differs in (
+            ("the script", shell_line(plan.script), shell_line(there.script), plan.script != there.script),
             ("the job", plan.name, there.name, plan.name != there.name),
             (
                 "--ranks-per-node",
@@ -83,7 +94,9 @@ def continued(plan: StudyPlan, out: Path, there: StudyPlan | None = None) -> Stu
         )
         if differs
     ]
-    if not differences:
+    if plan.script and not differences:
+        differences = _other_settings_of_script(plan, there, out)
+    elif not differences:
         plan = replace(plan, runs=tuple(_with_present_paths(plan, planned, out) for planned in plan.runs))
         records = _records(plan, out)
         plan = _with_recorded(plan, there, _records(there, out) | records)
@@ -95,6 +108,18 @@ def continued(plan: StudyPlan, out: Path, there: StudyPlan | None = None) -> Stu
             "directory with --out, or the same settings"
         )
     return plan
+
+
+def _other_settings_of_script(plan: StudyPlan, there: StudyPlan, out: Path) -> list[str]:
+    """How the settings of the plan differ from those that the started runs were given."""
+    started = {planned.directory: planned for planned in there.runs if planned.run_dir(out).job.exists()}
+    differences = []
+    for planned in plan.runs:
+        if earlier := started.get(planned.directory):
+            now, then = (dict(setting.partition("=")[::2] for setting in run.settings) for run in (planned, earlier))
+            changed = (name for name in {**now, **then} if now.get(name) != then.get(name))
+            differences += [f"{name} is {now.get(name)!r}, and was {then.get(name)!r}" for name in changed]
+    return [*dict.fromkeys(differences)]
 
 
 def _read_records(plan: StudyPlan, out: Path) -> dict[str, JobRecord]:

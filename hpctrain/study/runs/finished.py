@@ -20,7 +20,7 @@ from hpctrain.costs.strategy_of import strategy_of
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.costs.traffic import Allocation, Machine
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.job.record import read_record
+from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Job
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
@@ -45,8 +45,17 @@ class FinishedRun:
 
     @cached_property
     def job(self) -> Job:
-        """The settings of the run."""
-        return read_record(self.run_dir.job).job()
+        """The settings of the run; see `is_own_loop`."""
+        return self._record.job()
+
+    @property
+    def is_own_loop(self) -> bool:
+        """Whether it is a script with `Run`: `job` then has defaults in most sections, which say nothing."""
+        return bool(self._record.script)
+
+    @cached_property
+    def _record(self) -> JobRecord:
+        return read_record(self.run_dir.job)
 
     @cached_property
     def environment(self) -> Mapping[str, Any]:
@@ -132,6 +141,8 @@ class FinishedRun:
         Raises SettingsError for a strategy or a mesh that the cost model does not cover, and DataError if the run
         recorded no steps, or had ranks without work.
         """
+        if self.is_own_loop:
+            raise SettingsError("the cost model needs the settings of a job, which a script with hpctrain.Run lacks")
         timed = self._timed()
         if not self.seconds:
             raise DataError(f"{self.run_dir.steps} is missing: the run was made by an older hpctrain")
@@ -174,8 +185,10 @@ class FinishedRun:
     def _window(self) -> int:
         """Number of steps averaged in one measured time: from one average of the ranks to the next.
 
-        0: all steps together, because the intervals grow.
+        0: all steps together, because the intervals grow, or are not known.
         """
+        if self.is_own_loop:
+            return int(self.summary["strategy"] not in AVERAGE_NOW_AND_THEN)
         parallel = self.job.parallel
         if parallel.sync_growth > 1:
             return 0
@@ -215,7 +228,8 @@ class FinishedRun:
         parts = {name: float(seconds.mean()) for name, seconds in self.seconds.items()}
         waiting = 0.0
         parallel = self.job.parallel
-        if STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous":
+        is_synchronous = STRATEGY_FACTS[parallel.strategy].is_exact and parallel.consistency == "synchronous"
+        if self.is_own_loop or is_synchronous:  # ranks meet in each run.step
             communication = self.seconds["communication"]
             waiting = float((communication - communication.min(axis=1, keepdims=True)).mean())
         return {**parts, "communication": parts["communication"] - waiting, "waiting": waiting}

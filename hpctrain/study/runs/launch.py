@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -15,7 +16,7 @@ from pathlib import Path
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
 from hpctrain.launch.cores import cores_of_node
-from hpctrain.launch.environment import allocated_cores, for_launcher
+from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
 from hpctrain.printable import shell_line
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
@@ -25,6 +26,7 @@ from hpctrain.study.runs.variants import Settings
 _SECONDS_TO_STOP = 30.0  # time from the request to stop until the run is killed; meanwhile it writes a checkpoint
 _END = "--- exit code "
 _OURS = "hpctrain: "  # launchers print a lot after the cause
+_PLAIN = re.compile(r"(?!-.*mca)[\w./=,+-]+")  # mpirun takes some other arguments, such as ":", for its own
 # Open MPI refuses more ranks than cores, by the first variable in version 5 and by the second before.
 _OVERSUBSCRIBE = "env PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe OMPI_MCA_rmaps_base_oversubscribe=1"
 
@@ -61,15 +63,28 @@ def settings_of_launch(asked: StudyOptions, job: Job, launcher: str) -> Settings
     ranks = min(max(asked.ranks), asked.ranks_per_node or max(asked.ranks))
     cores = (allocated_cores() if asked.launcher else None) or cores_of_node()
     threads = job.run.threads or max(1, cores // ranks)
-    return (f"run.threads={threads}", *([] if launcher else ["run.local_ranks={ranks}"]))
+    return (f"run.threads={threads}", *([] if launcher or asked.script else ["run.local_ranks={ranks}"]))
 
 
 def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
     """A run as one line of shell, to be started in the plan's folder."""
     launcher = plan.launcher.replace("{ranks}", str(planned.ranks)).replace("{nodes}", str(planned.nodes))
+    if plan.script:
+        return _command_of_script(
+            plan, launcher, (*planned.settings, f"run.dir={out / planned.directory}"), planned.ranks
+        )
     job = [plan.job] if plan.job else []
     training = ["-m", "hpctrain.train", *job, *planned.settings, f"run.dir={out / planned.directory}"]
     return " ".join(filter(None, [launcher, plan.python, shell_line(training)]))
+
+
+def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, ranks: int) -> str:
+    local = () if launcher else ("-m", "hpctrain.local", "-n", str(ranks))
+    variable = shell_line([f"{SETTINGS}={shlex.join(settings)}"])
+    command = f"env {variable} {plan.python} {shell_line([*local, *plan.script])}"
+    if launcher and not all(map(_PLAIN.fullmatch, plan.script)):
+        command = shell_line(["sh", "-c", f"exec {command}"])
+    return f"{launcher} {command}".lstrip()
 
 
 def launch(command: str, log: Path) -> int:
@@ -106,6 +121,11 @@ def has_ended(log: Path) -> bool:
     """Whether the run with that log ended without being stopped, successfully or not."""
     lines = _lines(log)
     return bool(lines) and lines[-1].startswith(_END)
+
+
+def has_succeeded(log: Path) -> bool:
+    """Whether the command with that log ended with exit code 0."""
+    return _lines(log)[-1:] == [f"{_END}0"]
 
 
 def last_words(log: Path) -> str:

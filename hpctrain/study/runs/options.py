@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpctrain.job.load import load_job
+from hpctrain.job.settings import Job
+from hpctrain.launch.user_script import UserScript
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.variants import Settings
 
@@ -42,6 +45,7 @@ class StudyOptions:
         launcher: shell command that starts {ranks} ranks on {nodes} nodes; "": the launcher found on this machine.
         forecast: options of the forecasts.
         command: the command line of the study.
+        script: in place of a job.
     """
 
     job: str
@@ -57,3 +61,9 @@ class StudyOptions:
     launcher: str = ""
     forecast: ForecastOptions = ForecastOptions()
     command: str = ""
+    script: UserScript | None = None
+
+    def load_job(self, more: Settings = ()) -> Job:
+        """The job with `more` settings; of a script only those that are given. Raises SettingsError."""
+        settings = [*self.overrides, *more]
+        return self.script.partial_job(settings) if self.script else load_job(self.job or None, settings)

@@ -9,7 +9,8 @@ from typing import Any, cast, get_args
 from hpctrain.errors import HpctrainError
 from hpctrain.study.results import Status, StudyRun
 from hpctrain.study.runs.finished import FinishedRun
-from hpctrain.study.runs.launch import command_of, has_ended, last_words
+from hpctrain.study.runs.launch import command_of, has_ended, has_succeeded, last_words
+from hpctrain.study.runs.script_runs import NO_RUN
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.target import Target, read_lines
 from hpctrain.whole_file import read_json_object
@@ -34,6 +35,10 @@ def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, Fi
     """Read both files; the second matters only if the run completed according to the first."""
     summary = read_json_object(planned.run_dir(out).summary) or {}
     status, error = _status(summary, planned, out)
+    if plan.script and not planned.run_dir(out).path.exists() and has_succeeded(planned.log(out)):
+        error = NO_RUN
+    elif plan.script and status == "completed" and summary.get("steps") == 0:
+        status, error = "failed", "the script has made no step: call run.step() at the end of each"
     finished = FinishedRun(planned.run_dir(out), summary)
     row: dict[str, Any] = {}
     if status == "completed":
@@ -84,7 +89,13 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
     if plan.target:
         seconds = Target.of(plan.target).seconds(read_lines(finished.run_dir.metrics))
     nodes = summary["num_nodes"]
-    steps_per_epoch = summary["steps"] / summary["epochs"]
+    if plan.script:  # its length is only known if nothing has limited it
+        steps_per_epoch = summary["steps"] / summary["epochs"] if summary["epochs"] else None
+        is_limited = any(setting.startswith("training.max_steps=") for setting in planned.settings)
+        training_steps = None if is_limited else summary["steps"]
+    else:
+        steps_per_epoch = summary["steps"] / summary["epochs"]
+        training_steps = planned.max_steps or finished.job.training.epochs * steps_per_epoch
     return {
         "nodes": nodes,
         "ranks_per_core": finished.allocation.ranks_per_core,
@@ -101,7 +112,7 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "seconds_to_target": seconds,
         "node_hours_to_target": None if seconds is None else seconds * nodes / _SECONDS_OF_AN_HOUR,
         "steps_per_epoch": steps_per_epoch,
-        "training_steps": planned.max_steps or finished.job.training.epochs * steps_per_epoch,
+        "training_steps": training_steps,
         "cores": finished.cores,
         "gpus": finished.gpus,
         "final": summary["final"],

@@ -12,12 +12,14 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
+from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.printable import printable
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import read_run
+from hpctrain.study.runs.script_runs import NO_RUN, with_measured_mode
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.whole_file import write_whole
 
@@ -35,25 +37,31 @@ def run_missing(
     """Run all runs that have not completed, and update results.csv after each; return all rows, in the plan's order.
 
     A failed run starts again in an empty run directory. With `ranks` only worlds of those sizes run.
-    Raises HpctrainError if the table cannot be written.
+    Raises HpctrainError if the table cannot be written, and InputError for a script that opens no run.
     """
-    rows = {run.directory: run for run in read_all(plan, out)}
+    rows = {planned.directory: read_run(plan, planned, out) for planned in plan.runs}
     asked = [planned for planned in plan.in_turns() if not ranks or planned.ranks in ranks]
     missing = [planned for planned in asked if rows[planned.directory].status != "completed"]
     if len(missing) < len(asked):
         say(f"{len(asked) - len(missing)} of {len(asked)} runs are there")
-    _write_table(rows.values(), out)
+    _write_table(_as_measured(plan, rows.values()), out)
     for number, planned in enumerate(missing, 1):
         start = time.monotonic()
         run = rows[planned.directory] = _run(plan, planned, out, launch)
-        _write_table(rows.values(), out)
+        _write_table(_as_measured(plan, rows.values()), out)
+        if run.error == NO_RUN:  # each further run would be its whole training again
+            raise InputError(f"{NO_RUN}; its output is in {planned.log(out)}")
         say(f"[{number}/{len(missing)}] {planned}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
-    return list(rows.values())
+    return _as_measured(plan, rows.values())
 
 
 def read_all(plan: StudyPlan, out: Path) -> list[StudyRun]:
     """The results of all runs so far."""
-    return [read_run(plan, planned, out) for planned in plan.runs]
+    return _as_measured(plan, (read_run(plan, planned, out) for planned in plan.runs))
+
+
+def _as_measured(plan: StudyPlan, runs: Iterable[StudyRun]) -> list[StudyRun]:
+    return with_measured_mode([*runs]) if plan.script else [*runs]
 
 
 def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch) -> StudyRun:

@@ -119,7 +119,7 @@ def jobs_of(plan: StudyPlan, missing: list[PlannedRun], base: SlurmResources, si
             log=str(out / "logs" / f"slurm-{ranks}-%j.log"),
         )
         first = plan.load_job(next(planned for planned in missing if planned.ranks == ranks))
-        check(batch, first.run, first.parallel)
+        check(batch, first.run, first.parallel.model_copy(update={"data": 0}) if plan.script else first.parallel)
         jobs.append(StudyJob(ranks, batch, site, out))
     return jobs
 

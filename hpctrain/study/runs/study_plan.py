@@ -15,16 +15,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 from hpctrain.costs.strategy import AVERAGE_NOW_AND_THEN
 from hpctrain.costs.traffic import Allocation
-from hpctrain.errors import DataError, HpctrainError, SettingsError
+from hpctrain.errors import DataError, HpctrainError, MeshError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Job
+from hpctrain.launch.user_script import UserScript
+from hpctrain.layout.mesh import Mesh
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
@@ -32,7 +34,8 @@ from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.variants import Settings, folder_of, name_of
 from hpctrain.whole_file import write_json
 
-FORMAT = 1
+FORMAT = 2
+"""Format 2 adds `script`. The plan of a job has format 1, which every release reads."""
 STUDY = "study.json"
 
 
@@ -42,6 +45,7 @@ class PlannedRun:
 
     Attributes:
         settings: all overrides of the job except run.dir.
+        batch_size: 0 for a script, whose run reports it.
         max_steps: training.max_steps of the job itself; the runs of a study may do fewer.
     """
 
@@ -78,6 +82,7 @@ class StudyPlan:
         python: that trains, a word of shell.
         folder: the working directory, which paths of the job are relative to.
         runs: in the order of variant, mode, ranks, repeat.
+        script: the arguments of Python that run a user's script; empty for a job.
     """
 
     name: str
@@ -90,13 +95,16 @@ class StudyPlan:
     forecast: ForecastOptions
     command: str
     runs: tuple[PlannedRun, ...]
+    script: tuple[str, ...] = ()
 
     def in_turns(self) -> list[PlannedRun]:
         """The order of execution: all runs once, then again, so that other load on the machine affects all alike."""
         return sorted(self.runs, key=lambda run: run.repeat)
 
     def load_job(self, planned: PlannedRun) -> Job:
-        """The job of a run, without its directory. Raises SettingsError."""
+        """The job of a run, without its directory; of a script only the given settings. Raises SettingsError."""
+        if self.script:
+            return UserScript.of(self.script).partial_job(planned.settings)
         return load_job(self.job or None, planned.settings)
 
 
@@ -112,8 +120,8 @@ def make_plan(asked: StudyOptions, launcher: str, python: str, each_run: Setting
     Raises SettingsError for a wrong job or variant, a batch that cannot be shared, and ranks that do not divide into
     nodes, and where they cannot do what the job asks for; InputError for a target that no run can reach.
     """
-    base = load_job(asked.job or None, asked.overrides)
-    runs = tuple(run for variant in asked.variants for run in _runs(asked, variant, each_run))
+    base, runs_of = asked.load_job(), _runs_of_script if asked.script else _runs
+    runs = tuple(run for variant in asked.variants for run in runs_of(asked, variant, each_run))
     return StudyPlan(
         name=base.run.name,
         job=asked.job,
@@ -125,13 +133,13 @@ def make_plan(asked: StudyOptions, launcher: str, python: str, each_run: Setting
         forecast=asked.forecast,
         command=asked.command,
         runs=runs,
+        script=asked.script.words if asked.script else (),
     )
 
 
 def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterator[PlannedRun]:
     """The runs of one variant."""
-    variant_folder = folder_of(variant, asked.variants)
-    job = load_job(asked.job or None, [*asked.overrides, *variant])
+    job = asked.load_job(variant)
     _check(job, asked)
     replicas = {ranks: _replicas(job, ranks) for ranks in asked.ranks}
     shares_model = any(
@@ -152,12 +160,49 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
         )
         if repeat in (0, asked.repeats - 1):  # repeats differ only in their seed
             load_job(asked.job or None, settings)  # report errors now, not in each run
-        parts = (variant_folder, mode.value, f"{ranks}-ranks", str(repeat + 1))
-        folder = "-".join(filter(None, parts))
-        nodes = Allocation(ranks, asked.ranks_per_node or ranks).num_nodes
-        yield PlannedRun(
-            name_of(variant), mode, ranks, nodes, repeat, batch, settings, f"runs/{folder}", job.training.max_steps
+        planned = _planned(asked, variant, mode, ranks, repeat, settings)
+        yield replace(planned, batch_size=batch, max_steps=job.training.max_steps)
+
+
+def _runs_of_script(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterator[PlannedRun]:
+    """The same for a script, which gets no setting that would replace its batch, unless that is asked for."""
+    assert asked.script
+    job, is_own_loop = asked.load_job(variant), asked.script.is_own_loop
+    _check(job, asked)
+    if Scaling.WEAK in asked.modes and not job.training.batch_per_rank:
+        raise SettingsError(
+            "--mode weak cannot set the batch of a script with hpctrain.Run: omit it. If the script multiplies its "
+            "batch by run.world.size, the report shows weak scaling"
+            if is_own_loop
+            else "--mode weak needs the batch of a rank, which a script does not tell: add training.batch_per_rank=N"
         )
+    if asked.forecast.modes and is_own_loop:
+        raise SettingsError("--forecast needs the settings of a job, which a script with hpctrain.Run lacks: omit it")
+    for ranks in asked.ranks:
+        try:
+            Mesh.fit(ranks, {**job.parallel.degrees, "data": 0})  # the script may set further axes
+        except MeshError as error:
+            raise SettingsError(f"--ranks {ranks}: {error}") from None
+    for mode, ranks, repeat in product(asked.modes, asked.ranks, range(asked.repeats)):
+        settings = (
+            *each_run,
+            *asked.overrides,
+            *variant,
+            *(["training.batch_per_rank=0"] if mode is Scaling.STRONG and job.training.batch_per_rank else []),
+            *([f"training.max_steps={asked.steps}"] if asked.steps else []),
+            f"run.seed={job.run.seed + repeat}",
+        )
+        yield _planned(asked, variant, mode, ranks, repeat, settings)
+
+
+def _planned(
+    asked: StudyOptions, variant: Settings, mode: Scaling, ranks: int, repeat: int, settings: Settings
+) -> PlannedRun:
+    parts = (folder_of(variant, asked.variants), mode.value, f"{ranks}-ranks", str(repeat + 1))
+    nodes = Allocation(ranks, asked.ranks_per_node or ranks).num_nodes
+    return PlannedRun(
+        name_of(variant), mode, ranks, nodes, repeat, 0, settings, f"runs/{'-'.join(filter(None, parts))}"
+    )
 
 
 def _check(job: Job, asked: StudyOptions) -> None:
@@ -178,7 +223,7 @@ def _check(job: Job, asked: StudyOptions) -> None:
             f"runs of {steps} steps show no communication of {parallel.strategy}, whose ranks average every "
             f"{parallel.sync_every} steps (parallel.sync_every): use --steps {2 * parallel.sync_every} or more"
         )
-    if asked.target:
+    if asked.target and not asked.script:
         Target.of(asked.target).check(job)
 
 
@@ -211,22 +256,24 @@ def keep_plan(plan: StudyPlan, out: Path) -> None:
     """Write it into the study's directory. Raises HpctrainError where it cannot be written."""
     runs = [{**asdict(run), "mode": run.mode.value} for run in plan.runs]
     asked = {**asdict(plan.forecast), "modes": [mode.value for mode in plan.forecast.modes]}
-    write_json(out / STUDY, {"format": FORMAT, **asdict(plan), "forecast": asked, "runs": runs})
+    content = {"format": FORMAT if plan.script else 1, **asdict(plan), "forecast": asked, "runs": runs}
+    write_json(out / STUDY, {key: value for key, value in content.items() if key != "script" or plan.script})
 
 
 def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
         content: dict[str, Any] = json.loads((out / STUDY).read_text(encoding="utf-8"))
-        if (version := content.pop("format")) != FORMAT:
+        if (version := content.pop("format")) not in (1, FORMAT):
             raise DataError(
-                f"{out / STUDY} has format {version!r}, but this version of hpctrain reads format {FORMAT}: install a "
-                "newer one"
+                f"{out / STUDY} has format {version!r}, but this version of hpctrain reads formats up to {FORMAT}: "
+                "install a newer one"
             )
-        asked, runs = content.pop("forecast"), content.pop("runs")
+        asked, runs, script = content.pop("forecast"), content.pop("runs"), content.pop("script", ())
         modes = tuple(Scaling(mode) for mode in asked.pop("modes"))
         return StudyPlan(
             **content,
+            script=tuple(script),
             forecast=ForecastOptions(modes, **asked),
             runs=tuple(
                 PlannedRun(**{**run, "mode": Scaling(run["mode"]), "settings": tuple(run["settings"])}) for run in runs

@@ -20,28 +20,36 @@ _TEST = "test_"
 
 @dataclass(frozen=True)
 class Target:
-    """A metric of evaluations and its value: a lower bound for an accuracy, an upper one for all others."""
+    """A metric of evaluations and its value: a lower bound for an accuracy, an upper one for all others.
+
+    `bound` is ">" or "<" for a metric that says so itself, as those of users must.
+    """
 
     metric: str
     value: float
+    bound: str = ""
 
     @classmethod
     def of(cls, text: str) -> Target:
-        """From "metric=value", with an optional prefix "test_". Raises InputError for anything else."""
+        """From "metric=value", also with <= or >=, and an optional prefix "test_". Raises InputError."""
         name, _, value = text.partition("=")
-        metric = name.removeprefix(_TEST)
-        if metric not in METRICS:
-            raise InputError(f'--target "{text}": write METRIC=VALUE, with one of {", ".join(METRICS)}')
+        bound = name[-1:] if name.endswith(("<", ">")) else ""
+        metric = name.removeprefix(_TEST).removesuffix(bound)
+        if metric not in METRICS and not (metric and bound):
+            raise InputError(
+                f'--target "{text}": write METRIC=VALUE, with one of {", ".join(METRICS)}; for a metric of your task '
+                "or script, 'METRIC<=VALUE' or 'METRIC>=VALUE'"
+            )
         try:
-            return cls(metric, float(value))
+            return cls(metric, float(value), bound)
         except ValueError:
             raise InputError(f'--target "{text}": "{value}" is no number') from None
 
     def check(self, job: Job) -> None:
-        """Raises InputError if the job never measures the metric."""
-        if self.metric not in (names := metrics_of(job)):
+        """Raises InputError if the job never measures the metric; only a task knows its metrics and data."""
+        if not job.has_task and self.metric not in (names := metrics_of(job)):
             raise InputError(f"--target {self.metric}: this job does not have this metric; available: {listed(names)}")
-        if not has_test_data(job.data, predicts=job.predicts):
+        if not job.has_task and not has_test_data(job.data, predicts=job.predicts):
             raise InputError(f"--target {self.metric}: the job has no test data (data.test_fraction is 0)")
         if not job.training.evaluate_every:
             raise InputError(
@@ -50,7 +58,8 @@ class Target:
 
     def is_reached(self, value: float) -> bool:
         """Whether an evaluation with this `value` has reached the target."""
-        return value >= self.value if self.metric in MORE_IS_BETTER else value <= self.value
+        is_lower_bound = self.bound == ">" if self.bound else self.metric in MORE_IS_BETTER
+        return value >= self.value if is_lower_bound else value <= self.value
 
     def seconds(self, lines: Iterable[Mapping[str, Any]]) -> float | None:
         """Training time, without evaluations, until the target was first reached; None if it was not.
@@ -59,7 +68,7 @@ class Target:
         """
         reached, step, passed = None, 0, 0.0
         for line in lines:
-            value = line.get(f"{_TEST}{self.metric}")
+            value = line.get(f"{_TEST}{self.metric}", None if "seconds" in line else line.get(self.metric))
             if reached is None and value is not None and self.is_reached(value):
                 reached = line["step"]
             if "seconds" in line:

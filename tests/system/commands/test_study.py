@@ -70,3 +70,13 @@ def test_a_study_runs_as_slurm_jobs(
     begun = {row["ranks"]: (tmp_path / "study" / row["directory"] / "run.json").stat().st_mtime for row in rows}
     assert begun["2"] < begun["1"]
     assert "speed-up" in (tmp_path / "study" / "report.md").read_text().lower()
+
+
+def test_a_study_of_a_script(launch: Callable[..., Finished], repository: Path, tmp_path: Path) -> None:
+    script = (str(repository / "tests" / "support" / "programs" / "rain.py"), "--lr", "0.1", ":", "a b")
+    options = ("--ranks", "1,2", "--repeats", "1", "--steps", "12", "--out", str(tmp_path / "study"))
+    assert launch(*STUDY, *options, "--", *script, timeout=240).returncode == 0
+    rows = results(tmp_path / "study")
+    assert [(row["ranks"], row["status"], row["steps"]) for row in rows] == [(n, "completed", "12") for n in "12"]
+    assert (tmp_path / "study" / rows[1]["directory"] / "arguments.json").read_text() == '[":", "a b"]'
+    assert "speed-up" in (tmp_path / "study" / "report.md").read_text().lower()
