@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.run.run import Run as Run
+    from hpctrain.run.stream_reader_id import stream_part as stream_part
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.fit import fit as fit
     from hpctrain.train.task import Callback as Callback
@@ -100,6 +101,7 @@ _HOMES = {
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "Run": "hpctrain.run.run",
+    "stream_part": "hpctrain.run.stream_reader_id",
     "Task": "hpctrain.train.task",
     "Callback": "hpctrain.train.task",
     "fit": "hpctrain.train.fit",

@@ -11,6 +11,7 @@ import numpy as np
 from hpctrain.data.order import Indices, batch_of, epoch_order, num_batches
 
 if TYPE_CHECKING:
+    from hpctrain.collectives.group import Group
     from hpctrain.run.torch_reader import SampleReader
 
 
@@ -58,6 +59,14 @@ class BatchSource(Protocol):
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
         """Those of a pass from number `start` on, equally many on all ranks; `state` is that of the one before."""
+
+
+def of_all_replicas(world: Group, state: Any) -> Any:
+    """The state of a batch for a checkpoint: that of a divided stream has the places of all replicas. All ranks."""
+    if state is None or state["readers"][0] == 1:
+        return state
+    places = {number: own for some in world.comm.gather_objects(state["places"]) for number, own in some.items()}
+    return {**state, "places": places}
 
 
 @dataclass(frozen=True)

@@ -247,18 +247,21 @@ class Run:
         self,
         dataset: Any,
         batch_size: int,
-        shuffle: bool = True,
+        shuffle: bool | None = None,
         *,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         drop_last: bool = False,
+        divided: bool = False,
         **options: Any,
     ) -> RunLoader:
         """Yields this rank's part of each batch of `batch_size` samples, which is the same on any number of ranks.
 
         `options`: those of torch's DataLoader for its workers, such as `num_workers`. If a batch has no sample for this
-        rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight.
+        rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight. A map-style data set is
+        shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
         """
-        loop, common = self._script_loop("loader"), {"seed": self.seed, "rank": self.world.rank}
+        loop = self._script_loop("loader")
+        common: dict[str, Any] = {"seed": self.seed, "world": self.world, "note": loop.note_once, "divided": divided}
         source = batch_source(
             dataset, batch_size, shuffle=shuffle, drop_last=drop_last, collate=collate_fn, **common, **options
         )
@@ -269,6 +272,7 @@ class Run:
             )
         if all(source.description != known.description for known, _, _ in loop.sources):
             loop.sources.append((source, dataset, batch_size))
+        loop.add_source(source)
         return RunLoader(loop, source, dataset, batch_size)
 
     def epochs(self, number: int) -> Iterator[int]:

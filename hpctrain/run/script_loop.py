@@ -22,7 +22,7 @@ from hpctrain.launch.environment import SETTINGS
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import shell_line
-from hpctrain.run.batch_source import BatchSource, Replica
+from hpctrain.run.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
 from hpctrain.run.summary import facts_of_world, summary_of_model
@@ -58,6 +58,9 @@ class ScriptLoop:
         self._sums: dict[str, list[float]] = {}  # of the values of this epoch's steps, and of their weights
         self._summed_epoch: tuple[int, int] = (0, 0)
         self._has_all_models = True
+        self._streams: list[Any] = []  # the sources of those whose loaders were made before the first step
+        self._stream_ends: list[Any] = []  # their states between passes in the checkpoint
+        self._notes: set[str] = set()
         self._replica: Replica | None = None
         self._steps_before = WeakKeyDictionary({one: one.num_steps for _, one in distributed_models()})
         if run.checkpoint and _NAME not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
@@ -76,8 +79,11 @@ class ScriptLoop:
 
     def state_dict(self) -> dict[str, Any]:
         """Its part of a checkpoint."""
+        position, world = self.position.state_dict(), self.run.world
+        passes = [{**one, "state": of_all_replicas(world, one["state"])} for one in position["passes"]]
         return {
-            "position": self.position.state_dict(),
+            "position": {**position, "passes": passes},
+            "streams": [of_all_replicas(world, source.ended) for source in self._streams],
             "sums": (self._summed_epoch, self._sums),
             "final": self.run.world.comm.gather_objects(self.run.final)[0],
             "is_stopped": self.is_over and not self._is_at_limit,
@@ -88,6 +94,7 @@ class ScriptLoop:
         """At the start of the script."""
         self.position.load_state_dict(state["position"])
         self._summed_epoch, self._sums = state["sums"]
+        self._stream_ends = state.get("streams", [])
         self.run.final.update(state["final"])
         self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
 
@@ -173,6 +180,18 @@ class ScriptLoop:
         if not self._has_stepped:
             self.run.tracked.restore_generators()
             self.run.startup.end("model")
+
+    def add_source(self, source: BatchSource) -> None:
+        """A stream begins each pass in the state that the last has left, so checkpoints hold that too."""
+        if hasattr(source, "ended") and not (self._has_stepped or self.position.is_inside):
+            source.ended = next(iter(self._stream_ends[len(self._streams) :]), None)
+            self._streams.append(source)
+
+    def note_once(self, message: str) -> None:
+        """Of a loader, which may be made in every epoch."""
+        if message not in self._notes:
+            self._notes.add(message)
+            self.run.note(message)
 
     def begin_pass(self, source: BatchSource) -> LoaderPass:
         """A loader is iterated."""

@@ -7,7 +7,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -85,8 +85,8 @@ class SampleReader:
         loader = data_loader(self._batches, self._options, requests) if was_reading else self._loader
         self._requests.current = requests
         try:
-            for result in loader:
-                yield self._checked(result)
+            with closing(items_of(loader, self._rank)) as results:
+                yield from map(self._checked, results)
         finally:
             self._is_reading = was_reading
 
@@ -115,6 +115,11 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
         return DataLoader(source, None, sampler=sampler, collate_fn=_same, generator=torch.Generator(), **given)
     except (ValueError, TypeError) as error:
         raise SettingsError(f"the loader's arguments are invalid: {error}") from None
+
+
+def items_of(loader: DataLoader[Any], rank: int) -> Generator[Any]:
+    """Its workers end when this is closed."""
+    yield from loader
 
 
 def _same(value: Any) -> Any:
@@ -151,10 +156,10 @@ class _Requests:
 class KeyedGenerators:
     """Seeds the global generators for each sample. That takes longer than most samples, so only those that are used."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, uses_all: bool = False) -> None:
         self._seed = seed
         self._generators = {name: one for name, one in global_generators().items() if name != "cuda"}
-        self.used: set[str] = set()
+        self.used: set[str] = {*self._generators} if uses_all else set()
 
     def seed(self, *key: int) -> None:
         """Before a sample."""

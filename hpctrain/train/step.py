@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from itertools import groupby
+from itertools import count, groupby, takewhile
 from math import isfinite
 from operator import attrgetter
 
@@ -77,7 +77,7 @@ def evaluate(
     sums = MetricSums.zero(engine.metrics)
     with closing(loader.evaluation(batch_size)) as batches:
         by_global_batch = groupby(batches, attrgetter("index"))
-        for index in range(loader.evaluation_length(batch_size)):
+        for index in takewhile(lambda number: number < loader.evaluation_length(batch_size), count()):  # a stream ends
             if index and is_given_up():
                 return None
             for batch in next(by_global_batch, (index, ()))[1]:  # a rank may have no samples of a batch

@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import tee
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from hpctrain.errors import DataError
 from hpctrain.layout.blocks import blocks
 from hpctrain.run.loader import num_samples_of
 from hpctrain.run.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
 
 
@@ -33,6 +34,11 @@ class TaskSamples:
 
     def __len__(self) -> int:
         return self.length
+
+    @property
+    def amount(self) -> str:
+        """The words before "samples"."""
+        return f"{self.length:,}"
 
     def mine(self, ids: Indices, share: slice) -> Indices:
         """The `share` of a global batch."""
@@ -92,6 +98,10 @@ class TaskLoader(Loader):
         super().__init__(dataset, prefetch=0, **settings)
         self._samples, self._number = dataset, num_micro_batches
 
+    def for_training(self) -> Self:
+        """It is the loader of the training data. All ranks."""
+        return self
+
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         ahead, current = tee(places)  # workers read ahead
         requests = (SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch) for place in ahead)
@@ -135,10 +145,14 @@ class TaskData:
         )
 
         def samples(dataset: Any) -> TaskSamples:
+            if is_stream(dataset):
+                from hpctrain.train.tasks.torch_task_stream import TaskStream
+
+                return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
             return TaskSamples(SampleReader(dataset, collate, seed=seed, rank=rank, **options), num_samples_of(dataset))
 
         train, test = samples(found[0]), None if found[1] is None else samples(found[1])
         if not train:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
-        summary = f"{type(found[0]).__name__}: {len(train):,} training and {len(test or ()):,} test samples"
+        summary = f"{type(found[0]).__name__}: {train.amount} training and {test.amount if test else 0} test samples"
         return cls(task, train, test or None, summary)

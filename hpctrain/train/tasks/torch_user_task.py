@@ -31,6 +31,7 @@ from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData, TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
 from hpctrain.train.tasks.torch_task_model import create_module, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_stream import task_loader
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -97,7 +98,10 @@ class UserTask:
         self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
 
         loader = partial(
-            TaskLoader,
+            task_loader,
+            run=run,
+            plan=plan,
+            max_steps=job.training.max_steps,
             batch_size=batch_size,
             seed=run.seed,
             shuffle=job.data.shuffle,
@@ -190,7 +194,7 @@ def _train_loader(loader: Callable[..., TaskLoader], samples: TaskSamples, plan:
     """A dedicated server gets no samples."""
     is_reader = plan.axes["data"].rank < plan.num_readers
     made = loader(samples, rank=plan.part_of_batch(plan.axes["data"])[0] * is_reader, size=plan.num_replicas)
-    return made if is_reader else made.without_samples()
+    return (made if is_reader else made.without_samples()).for_training()
 
 
 def _test_loader(
