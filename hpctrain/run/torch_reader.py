@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import threading
@@ -10,6 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +87,7 @@ class SampleReader:
         loader = data_loader(self._batches, self._options, requests) if was_reading else self._loader
         self._requests.current = requests
         try:
-            with closing(items_of(loader, self._rank)) as results:
+            with closing(items_of(loader)) as results:
                 yield from map(self._checked, results)
         finally:
             self._is_reading = was_reading
@@ -117,9 +119,20 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
         raise SettingsError(f"the loader's arguments are invalid: {error}") from None
 
 
-def items_of(loader: DataLoader[Any], rank: int) -> Generator[Any]:
-    """Its workers end when this is closed."""
-    yield from loader
+def items_of(loader: DataLoader[Any]) -> Generator[Any]:
+    """Its workers begin with the stop signals blocked: a spawned one takes seconds to reach `_start_worker`."""
+    if not loader.num_workers:
+        yield from loader
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    try:
+        if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
+            resource_tracker.ensure_running()  # which unblocks some of them
+            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        items = iter(loader)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    yield from items
 
 
 def _same(value: Any) -> Any:
