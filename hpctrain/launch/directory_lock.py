@@ -40,6 +40,17 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, 524)
 _MISSED_BEATS = 3  # of an owner that counts as dead
 _STALE_SECONDS = 300.0  # an older file has no living owner, even if the clocks of hosts differ
 _F_OFD_SETLK = 37  # Linux; a Python that was built with old headers, as conda-forge's, lacks the name
+_OPEN: set[int] = set()  # the descriptors of the locks of this process
+
+
+def _leave_to_parent() -> None:
+    """A forked process, such as the worker of a loader, would keep the locks after its parent has ended."""
+    while _OPEN:
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), _OPEN.pop(), inheritable=False)  # `hold` may still close this number
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)
 
 
 class _Lock(Enum):
@@ -62,6 +73,8 @@ def hold(directory: Path, instead: str) -> Iterator[None]:
         with _writing(path):
             descriptor, is_new = _open(path)
         stack.callback(os.close, descriptor)
+        _OPEN.add(descriptor)
+        stack.callback(_OPEN.discard, descriptor)
         lock = _lock(descriptor, path)
         holder = read_json_object(path) or {}
         if not _is_this_job_before(holder) and (lock is _Lock.BUSY or (not is_new and _is_alive(holder, lock, path))):

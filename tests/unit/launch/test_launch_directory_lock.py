@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import json
+import multiprocessing
 import os
 import platform
 import subprocess
@@ -160,3 +161,17 @@ def test_other_errors_name_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_where_nothing_can_be_written_it_says_so(tmp_path: Path) -> None:
     with pytest.raises(EnvironmentProblem, match=r"\.lock cannot be written: No such file"):
         hold(tmp_path / "nowhere", "").__enter__()
+
+
+def test_a_forked_process_does_not_keep_the_lock(tmp_path: Path) -> None:
+    context = multiprocessing.get_context("fork")
+    is_over = context.Event()
+    child = context.Process(target=is_over.wait, args=(60,))
+    with hold(tmp_path, "wait"):
+        child.start()
+    try:
+        with hold(tmp_path, "wait"):
+            assert child.is_alive()
+    finally:
+        is_over.set()
+        child.join()
