@@ -40,7 +40,7 @@ def decode(read: Callable[[str], np.ndarray]) -> Any:
     """The state whose arrays `read` returns by their names. Raises CheckpointError if they are damaged."""
     try:
         return _decoded(json.loads(read(_TREE).tobytes()), read)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, RuntimeError, OverflowError) as error:
         raise CheckpointError(f"the state of a tracked object is damaged: {type(error).__name__}: {error}") from None
 
 
@@ -74,7 +74,7 @@ class _Encoder:
     def _of_numpy(self, value: np.ndarray | np.generic, path: tuple[Any, ...]) -> Any:
         if value.dtype.kind not in "biufc":
             raise self._refusal(f"an array of {value.dtype}", path)
-        content = np.asarray(value)
+        content = np.asarray(value, value.dtype.newbyteorder("="))  # the name of a dtype has no byte order
         stored = content.reshape(-1).view(np.float64) if content.dtype == np.complex128 else content
         kind = "array" if isinstance(value, np.ndarray) else "scalar"
         return {kind: [content.dtype.name, [*content.shape], self._add(stored, path)]}
@@ -160,5 +160,5 @@ def _of_torch(kind: str, content: Any, read: Callable[[str], np.ndarray]) -> Any
         return dtype
     _, shape, name, device = content
     stored = torch.from_numpy(read(name)).reshape(-1)
-    tensor = stored.view(dtype).reshape(shape) if stored.numel() else torch.empty(shape, dtype=dtype)
+    tensor = (stored.view(dtype) if stored.numel() else torch.empty(0, dtype=dtype)).reshape(shape)
     return tensor.to("cuda") if device == "cuda" and torch.cuda.is_available() else tensor
