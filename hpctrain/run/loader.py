@@ -22,13 +22,14 @@ class RunLoader:
         dataset, batch_size: as they were given.
         index: the number of the current batch in its pass, from 0. Unlike `enumerate` it is right in a continued run.
         global_size: the number of samples of all ranks in the current batch.
+        is_last: whether the current batch is the last of its pass.
         is_filler: whether the current batch has only a sample of another rank, because none is left for this one.
     """
 
     def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int) -> None:
         self._loop, self.source = loop, source
         self.dataset, self.batch_size = dataset, batch_size
-        self.index, self.global_size, self._is_filler = -1, 0, False
+        self.index, self.global_size, self.is_last, self._is_filler = -1, 0, False, False
 
     @property
     def is_filler(self) -> bool:
@@ -60,7 +61,11 @@ class RunLoader:
                     current.advance(batch)
                     if is_alone and not batch.num_samples:
                         continue  # such a loop adds up its own sums, in which a filler would count
-                    self.index, self.global_size = current.num_batches - 1, batch.global_size
+                    self.index, self.global_size, self.is_last = (
+                        current.num_batches - 1,
+                        batch.global_size,
+                        batch.is_last,
+                    )
                     self._is_filler, before = not batch.num_samples, traffic.seconds
                     with loop.serving(current):
                         yield batch.data
