@@ -8,6 +8,7 @@ from __future__ import annotations
 import runpy
 import signal
 from collections.abc import Callable, Iterator
+from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -183,3 +184,40 @@ def test_a_failed_simulation_ends_the_training(launch: Callable, tmp_path: Path)
     done = launch("python", str(script), ranks=2, cwd=tmp_path, timeout=SECONDS)
     assert done.returncode == 1
     assert "ZeroDivisionError" in done.stderr
+
+
+@pytest.mark.slow
+def test_webdataset(stop_and_continue: Callable) -> None:
+    images = example("webdataset_loop")
+    stop_and_continue("webdataset_loop.py", ranks=3)
+    torch.manual_seed(0)
+    model, dataset = nn.Sequential(nn.Flatten(), nn.Linear(64, 8)), images.Images()
+    optimizer, losses = torch.optim.SGD(model.parameters(), 0.1), []
+    for epoch in range(3):
+        dataset.set_epoch(epoch)
+        for inputs, labels in torch.utils.data.DataLoader(dataset, 16):
+            losses.append(descend(optimizer, nn.functional.cross_entropy(model(inputs), labels)))
+    assert_logged("images", loss=losses)
+
+
+@pytest.mark.slow
+def test_webdataset_divided(stop_and_continue: Callable, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A global batch is the next batch of each rank, as torch's DataLoader gives them under torchrun."""
+    images = example("webdataset_loop")
+    stop_and_continue("webdataset_loop.py --divided", ranks=2)
+    torch.manual_seed(0)
+    model, dataset = nn.Sequential(nn.Flatten(), nn.Linear(64, 8)), images.Images()
+    optimizer, losses, num_samples = torch.optim.SGD(model.parameters(), 0.1), [], 0
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for epoch in range(3):
+        dataset.set_epoch(epoch)
+        of_ranks = []
+        for rank in "01":
+            monkeypatch.setenv("RANK", rank)
+            of_ranks.append([*torch.utils.data.DataLoader(dataset, 8, num_workers=2)])
+        for parts in zip_longest(*of_ranks):
+            inputs, labels = map(torch.cat, zip(*filter(None, parts), strict=True))
+            losses.append(descend(optimizer, nn.functional.cross_entropy(model(inputs), labels)))
+            num_samples += len(labels)
+    assert num_samples == 3 * 250
+    assert_logged("images", loss=losses)
