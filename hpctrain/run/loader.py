@@ -61,11 +61,8 @@ class RunLoader:
                     current.advance(batch)
                     if is_alone and not batch.num_samples:
                         continue  # such a loop adds up its own sums, in which a filler would count
-                    self.index, self.global_size, self.is_last = (
-                        current.num_batches - 1,
-                        batch.global_size,
-                        batch.is_last,
-                    )
+                    self.index, self.is_last = current.num_batches - 1, batch.is_last
+                    self.global_size = batch.global_size
                     self._is_filler, before = not batch.num_samples, traffic.seconds
                     with loop.serving(current):
                         yield batch.data

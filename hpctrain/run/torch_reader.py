@@ -142,7 +142,8 @@ def _same(value: Any) -> Any:
 def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
     """Slurm signals every process of a job, and a rank needs its workers until it has saved."""
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    threading.Thread(target=_end_when_parent_asks, args=(os.getppid(),), daemon=True).start()
+    rank: Any = multiprocessing.parent_process()  # with forkserver it is not the parent of the system
+    threading.Thread(target=_end_when_parent_asks, args=(rank.pid,), daemon=True).start()
     worker: Any = torch.utils.data._utils.worker
     info = worker._worker_info
     values = {**{key: getattr(info, key) for key in ("id", "num_workers", "seed")}, "dataset": info.dataset.dataset}
