@@ -12,9 +12,11 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 
 from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.snapshot import Held, take_snapshot
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.write import Draft, WriteFailure, WrittenFiles, write
@@ -89,7 +91,7 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
 
 
 def prune(storage: Storage, keep: int) -> None:
-    """Remove all but the `keep` checkpoints written last. One rank calls it.
+    """Remove all but the `keep` checkpoints written last, and the best. One rank calls it.
 
     A checkpoint that is visibly incomplete does not count and is left for the user to inspect.
 
@@ -98,9 +100,11 @@ def prune(storage: Storage, keep: int) -> None:
     if keep < 1:
         raise ValueError(f"keep is {keep}, but must be at least 1")
     complete = [name for name in manifest.newest_first(storage) if _is_complete(storage, name)]
+    best = kept_names(Path(str(storage.location())))
     try:
         for name in complete[keep:]:
-            storage.remove(name)
+            if name not in best:
+                storage.remove(name)
     except OSError as error:
         raise CheckpointError(f"cannot remove old checkpoints in {storage.location()}: {error.strerror}") from error
 

@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from io import BufferedIOBase
 from math import prod
+from pathlib import Path
 from typing import Any, BinaryIO, Protocol, cast
 
 import numpy as np
@@ -92,6 +93,49 @@ def find_tensors(file: BinaryIO, expected: Mapping[str, Mapping[str, Any]]) -> d
         if not 0 <= span.start <= span.start + size == span.stop <= end:
             raise ValueError(f"is damaged: its header has no valid position for {key}")
     return {key: 8 + length + span.start for key, span in spans.items()}
+
+
+class WeightFile:
+    """A safetensors file of any program, of which parts are read. bfloat16 becomes float32.
+
+    Attributes:
+        shapes: of its tensors, by name.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Raises CheckpointError if it cannot be read, or has another format."""
+        self._path, self.shapes = path, {}
+        self._places: dict[str, tuple[str, np.dtype[Any], int]] = {}
+        try:
+            with path.open("rb") as file:
+                length = int.from_bytes(file.read(8), "little")
+                header = json.loads(file.read(length if length <= _MOST_HEADER_BYTES else 0))
+                end = file.seek(0, os.SEEK_END) - 8 - length
+            header.pop(_METADATA, None)
+            for name, tensor in header.items():
+                code, (start, stop) = tensor["dtype"], tensor["data_offsets"]
+                if code not in (*_CODES, "BF16"):
+                    raise CheckpointError(f"{path}: {name} has the dtype {code}: save it in float32")
+                dtype = np.dtype({"BOOL": "?", "BF16": "<u2"}.get(code) or f"<{code[0].lower()}{int(code[1:]) // 8}")
+                self.shapes[name], self._places[name] = tuple(tensor["shape"]), (code, dtype, 8 + length + start)
+                if not 0 <= start <= start + prod(tensor["shape"]) * dtype.itemsize == stop <= end:
+                    raise CheckpointError(f"{path} is damaged or incomplete: it has no room for {name}")
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error.strerror}") from None
+        except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
+            raise CheckpointError(f"{path} is no safetensors file: it has no valid header") from None
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        """A new array with a part of a tensor, or all of it. Raises CheckpointError."""
+        (code, dtype, position), shape = self._places[name], self.shapes[name]
+        box = whole(shape) if slices is None else slices
+        values = np.empty([cut.stop - cut.start for cut in box], dtype)
+        try:
+            with self._path.open("rb") as file:
+                read_box(file, position, shape, box, values)
+        except OSError as error:
+            raise CheckpointError(f"{self._path} cannot be read: {error.strerror}") from None
+        return np.asarray(values.astype(np.uint32) << np.uint32(16)).view(np.float32) if code == "BF16" else values
 
 
 def read_box(file: BinaryIO, position: int, shape: tuple[int, ...], box: Slices, into: np.ndarray) -> None:

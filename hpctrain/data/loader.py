@@ -86,7 +86,7 @@ class Loader:
         self._share: Callable[[int], slice] = lambda length: self._even_share(length, self._parts)
         self._rank = rank
         self._seed, self._shuffle = seed, shuffle
-        self._prefetch = prefetch
+        self._prefetch, self.has_thread = prefetch, prefetch > 0
 
     @property
     def batches_per_epoch(self) -> int:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from pydantic import ValidationError
+
 from hpctrain.job.composition import check_composition
-from hpctrain.job.describe import nearest
+from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.pretrained import OF_PRETRAINED, check_pretrained
 from hpctrain.job.problem import Problem
+from hpctrain.job.sections.training import EarlyStopping
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.job.unused import is_set
 from hpctrain.url import is_url
@@ -30,7 +33,7 @@ _SOURCES_BY_ENDING = {
 _REPLACED_BY_TASK = (
     *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "workers", "prefetch", "changed")),
     *(f"model.{key}" for key in Model.model_fields),
-    *("training.loss", "training.label_smoothing"),
+    *("training.loss", "training.label_smoothing", "training.class_weights"),
 )
 
 
@@ -43,6 +46,7 @@ def check(job: Job) -> Iterator[Problem]:
         yield from _data(job)
     if not job.has_task:
         yield from _model(job)
+    yield from _evaluations(job)
     yield from _optimizer(job)
     yield from _device(job)
     yield from _resume(job)
@@ -79,6 +83,7 @@ def _data(job: Job) -> Iterator[Problem]:
         elif path and not is_url(path) and not _exists(path):
             yield Problem((name,), f'{name} is "{path}", but there is no such file or folder (in {Path.cwd()})')
     predicts_no_values = job.predicts in ("classes", "inputs") or job.draws or job.reads_text
+    predicts_no_values = predicts_no_values or job.loss == "binary_cross_entropy"
     if data.normalize_targets != "none" and predicts_no_values:
         text = f'data.normalize_targets is "{data.normalize_targets}", but this job predicts no values: omit it'
         yield Problem(("data.normalize_targets", "training.loss", "model.kind"), text)
@@ -149,6 +154,30 @@ def _nearby(model: Model) -> str:
     """The nearest widths that are divisible by the number of heads."""
     below = model.width // model.heads * model.heads
     return f"{below} or {below + model.heads}" if below else f"{model.heads}"
+
+
+def _evaluations(job: Job) -> Iterator[Problem]:
+    """The names of metrics are checked when data and task are known."""
+    training, name = job.training, "training.early_stopping"
+    try:
+        EarlyStopping.model_validate(training.early_stopping, strict=True)
+    except ValidationError as error:
+        for key in dict.fromkeys(str(entry["loc"][0]) for entry in error.errors()):
+            if field := EarlyStopping.model_fields.get(key):
+                text = f"{name}.{key} is {written(training.early_stopping[key])}, but must be {expected(field)}"
+            else:
+                text = f"{name} has no entry {key}; its entries: {', '.join(EarlyStopping.model_fields)}"
+            yield Problem((name,), text)
+    for key, is_used in {name: training.early_stopping, "schedule.name": job.schedule.name == "plateau"}.items():
+        if is_used and not (training.evaluate_every or training.evaluate_every_steps):
+            text = f"{key} needs evaluations, but training.evaluate_every is 0: set it to 1 or more"
+            yield Problem((key, "training.evaluate_every"), text)
+    for key, needed in (
+        ("training.new_weights", "training.initial_weights"),
+        ("checkpoint.best_mode", "checkpoint.keep_best"),
+    ):
+        if is_set(job, key) and not is_set(job, needed):
+            yield Problem((key, needed), f"{key} only works with {needed}, which is not set: set it, or omit both")
 
 
 def _optimizer(job: Job) -> Iterator[Problem]:

@@ -58,14 +58,17 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "model.capacity": {**_of_model("transformer"), "model.experts": range(2, _MANY)},
     "training.micro_batches": {"training.reproducible": (True,)},
     "training.label_smoothing": {"training.loss": ("auto", "cross_entropy")},
+    "training.class_weights": {"training.loss": ("auto", "cross_entropy", "binary_cross_entropy")},
     "optimizer.momentum": {"optimizer.name": ("momentum", "nesterov", "muon")},
     "optimizer.beta1": {"optimizer.name": ("adam", "adamw", "muon")},
     "optimizer.beta2": {"optimizer.name": ("adam", "adamw", "muon")},
     "optimizer.alpha": {"optimizer.name": ("rmsprop",)},
     "optimizer.eps": {"optimizer.name": ("adam", "adamw", "muon", "rmsprop", "adagrad")},
     "schedule.step_size": {"schedule.name": ("step",)},
-    "schedule.gamma": {"schedule.name": ("step",)},
-    "schedule.final_factor": {"schedule.name": ("cosine",)},
+    "schedule.gamma": {"schedule.name": ("step", "plateau")},
+    "schedule.final_factor": {"schedule.name": ("cosine", "warmup_stable_decay", "plateau")},
+    "schedule.decay_steps": {"schedule.name": ("warmup_stable_decay",)},
+    **{f"schedule.{key}": {"schedule.name": ("plateau",)} for key in ("metric", "mode", "patience")},
     "parallel.allow_approximate": {"parallel.strategy": ("auto",)},
     **{
         f"parallel.{key}": {"parallel.strategy": having(key)}
@@ -90,6 +93,7 @@ Other settings always have one.
 REPLACES: Mapping[str, str] = {
     "training.max_steps": "training.epochs",
     "training.batch_per_rank": "training.batch_size",
+    "training.evaluate_every_steps": "training.evaluate_every",
     "model.factory": "model.kind",
     "parallel.mixing_matrix": "parallel.topology",
 }

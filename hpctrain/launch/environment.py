@@ -332,6 +332,13 @@ def correct_slurm_variables(launcher: Launcher, environ: MutableMapping[str, str
         environ.setdefault("MASTER_ADDR", "127.0.0.1")
 
 
+def prepare_wandb(environ: MutableMapping[str, str] = os.environ) -> dict[str, str]:
+    """Turn off W&B's reports of its own errors, unless the user wants them; returns the user's names for the run."""
+    environ.setdefault("WANDB_ERROR_REPORTING", "false")
+    names = {"id": "WANDB_RUN_ID", "project": "WANDB_PROJECT", "name": "WANDB_NAME", "mode": "WANDB_MODE"}
+    return {key: environ.get(name, "") for key, name in names.items()}
+
+
 def prepare_mlflow(environ: MutableMapping[str, str] = os.environ) -> None:
     """Set the variables that MLflow reads, unless the user has set them. Call it before importing MLflow.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import prod
 from typing import Any
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
 from hpctrain.nn.tensor_axis import TensorAxis
 
@@ -20,14 +20,16 @@ class Loss:
         function: in torch, from outputs and targets to the sum of each metric over the samples. For NumPy and CuPy it
             takes that library first, and returns the gradient with respect to the outputs after the summed loss.
         metrics: "loss" first.
+        class_weights: if the loss is a weighted mean, a `ClassWeights` of `train/engines/build_loss.py`.
     """
 
     function: Callable[..., Sequence[Any]]
     metrics: tuple[str, ...] = ("loss",)
+    class_weights: Any = None
 
 
 def cross_entropy(
-    xp: ArrayModule, logits: Array, targets: Array, label_smoothing: float = 0.0
+    xp: ArrayModule, logits: Array, targets: Array, label_smoothing: float = 0.0, weights: Array | None = None
 ) -> tuple[float, Array, float]:
     """Softmax cross-entropy, finite for all finite logits; a sample with several positions counts with their mean.
 
@@ -37,6 +39,7 @@ def cross_entropy(
         targets: (n,) or (n, positions) int64 class numbers.
         label_smoothing: fraction of each target that is distributed evenly over all classes, from 0 to 1 (Szegedy et
             al. 2016, "Rethinking the Inception architecture for computer vision", section 7).
+        weights: (classes,), the factor of each class, as in torch.
 
     Returns:
         The sum of the samples' losses, its gradient with respect to the logits, and the number of correct samples (for
@@ -51,13 +54,27 @@ def cross_entropy(
     totals = gradient.sum(axis=1, keepdims=True)
     losses = xp.log(totals[:, 0]) - shifted[rows, targets]
     gradient /= totals
+    num_correct = int((logits.argmax(axis=1) == targets).sum())
+    if weights is not None:
+        wanted, mass = weighted_targets(xp.arange(shape[-1]), targets, weights, label_smoothing)
+        loss = (mass * xp.log(totals[:, 0]) - (wanted * shifted).sum(axis=1)).sum(dtype="float64")
+        gradient = (gradient * mass[:, None] - wanted) / positions
+        return float(loss) / positions, gradient.reshape(shape), num_correct / positions
     gradient[rows, targets] -= 1 - label_smoothing
     if label_smoothing:
         losses += label_smoothing * (shifted[rows, targets] - shifted.mean(axis=1))
         gradient -= label_smoothing / shape[-1]
     gradient /= positions
-    num_correct = int((logits.argmax(axis=1) == targets).sum())
     return float(losses.sum(dtype="float64")) / positions, gradient.reshape(shape), num_correct / positions
+
+
+def weighted_targets(classes: Any, targets: Any, weights: Any, label_smoothing: float) -> tuple[Any, Any]:
+    """The factors of the log-probabilities of some `classes` in a weighted loss, (n, those), and their sums over all.
+
+    Arrays of any library, also torch.
+    """
+    of_target, spread = weights[targets] * (1 - label_smoothing), weights * (label_smoothing / len(weights))
+    return (targets[:, None] == classes) * of_target[:, None] + spread[classes], of_target + spread.sum()
 
 
 @dataclass(frozen=True)
@@ -76,7 +93,12 @@ class SplitClasses:
 
 
 def split_cross_entropy(
-    xp: ArrayModule, logits: Array, targets: Array, classes: SplitClasses, label_smoothing: float = 0.0
+    xp: ArrayModule,
+    logits: Array,
+    targets: Array,
+    classes: SplitClasses,
+    label_smoothing: float = 0.0,
+    weights: Array | None = None,
 ) -> tuple[float, Array, float]:
     """`cross_entropy` for logits whose classes are divided among ranks: no rank ever has the logits of all classes.
 
@@ -89,7 +111,7 @@ def split_cross_entropy(
         logits: (n, own classes), or (n, positions, own classes); n may be 0.
         targets: (n,) or (n, positions) int64 class numbers, among all.
         classes: which rank has which classes.
-        label_smoothing: as in `cross_entropy`.
+        label_smoothing, weights: as in `cross_entropy`.
 
     Returns the same as `cross_entropy`, with the gradient with respect to this rank's logits. All ranks of the axis.
     """
@@ -102,7 +124,11 @@ def split_cross_entropy(
     gradient = xp.exp(logits - largest[:, None])
     first = logits.argmax(axis=1) + classes.own.start
     of_own = logits[rows, places] * is_here
-    if label_smoothing:
+    if weights is not None:
+        own = xp.arange(classes.own.start, classes.own.stop)
+        wanted, mass = weighted_targets(own, targets, weights, label_smoothing)
+        of_own = (wanted * logits).sum(axis=1)
+    elif label_smoothing:
         of_own = (1 - label_smoothing) * of_own + label_smoothing / classes.number * logits.sum(axis=1)
     statistics = [largest, gradient.sum(axis=1), of_own, first]
     # float64 represents all class numbers exactly
@@ -112,12 +138,44 @@ def split_cross_entropy(
     totals = (sums * xp.exp(maxima - maximum[:, None])).sum(axis=1)
     losses = xp.log(totals) + maximum - of_target.sum(axis=1)
     gradient *= (xp.exp(largest - maximum) / totals).astype(gradient.dtype)[:, None]
+    num_correct = int((first[rows, maxima.argmax(axis=1)] == targets).sum())
+    if weights is not None:
+        loss = (mass * (xp.log(totals) + maximum) - of_target.sum(axis=1)).sum()
+        gradient = (gradient * mass[:, None] - wanted) / positions
+        return float(loss) / positions, gradient.reshape(shape), num_correct / positions
     gradient[rows, places] -= is_here.astype(gradient.dtype) * (1 - label_smoothing)
     if label_smoothing:
         gradient -= label_smoothing / classes.number
     gradient /= positions
-    num_correct = int((first[rows, maxima.argmax(axis=1)] == targets).sum())
     return float(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
+
+
+def binary_cross_entropy(
+    xp: ArrayModule, logits: Array, targets: Array, weights: Array | None = None
+) -> tuple[float, Array, float]:
+    """The cross-entropy of a sigmoid for each label, averaged over the labels of a sample.
+
+    `logits` and `targets` are (n, labels); `weights`, (labels,), is torch's `pos_weight`. Returns the same as
+    `cross_entropy`: correct means that logit and target are on the same side of 0 and of a half.
+    """
+    if logits.shape != targets.shape:
+        raise ModelError(f"the model's outputs have shape {logits.shape} and the targets {targets.shape}")
+    check_binary(targets)
+    ones, zeros, num_labels = targets if weights is None else targets * weights, 1 - targets, logits.shape[1]
+    common = xp.log1p(xp.exp(-abs(logits)))
+    losses = ones * (xp.maximum(-logits, 0) + common) + zeros * (xp.maximum(logits, 0) + common)
+    gradient = ((xp.tanh(logits * 0.5) * 0.5 + 0.5) * (ones + zeros) - ones) / num_labels
+    num_correct = int(((logits > 0) == (targets > 0.5)).sum())
+    return float(losses.sum(dtype="float64")) / num_labels, gradient, num_correct / num_labels
+
+
+def check_binary(targets: Any) -> None:
+    """Raise DataError unless all are from 0 to 1. An array of any library."""
+    if bool((is_outside := (targets < 0) | (targets > 1)).any()):
+        raise DataError(
+            f'training.loss is "binary_cross_entropy", but a target is {float(targets[is_outside][0]):g}: it needs 0 '
+            'and 1, or probabilities; for other labels use "cross_entropy"'
+        )
 
 
 def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float, Array, None]:
@@ -182,6 +240,7 @@ def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float,
 
 LOSSES: Mapping[str, Loss] = {
     "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
+    "binary_cross_entropy": Loss(binary_cross_entropy, ("loss", "accuracy")),
     "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
     "mse": Loss(mean_squared_error),
     "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),

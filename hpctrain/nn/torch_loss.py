@@ -9,11 +9,11 @@ from collections.abc import Mapping
 
 import torch
 
-from hpctrain.nn.loss import Loss
+from hpctrain.nn.loss import Loss, check_binary
 
 
 def cross_entropy(
-    outputs: torch.Tensor, targets: torch.Tensor, label_smoothing: float = 0.0
+    outputs: torch.Tensor, targets: torch.Tensor, label_smoothing: float = 0.0, weights: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Summed loss and number of correct predictions, for outputs (n, classes) or (n, positions, classes).
 
@@ -22,10 +22,20 @@ def cross_entropy(
     classes = outputs.shape[-1]
     positions = targets.numel() // max(len(targets), 1) or 1
     flat, wanted = outputs.reshape(-1, classes), targets.reshape(-1)
-    summed = torch.nn.functional.cross_entropy(flat, wanted, reduction="sum", label_smoothing=label_smoothing)
+    summed = torch.nn.functional.cross_entropy(flat, wanted, weights, reduction="sum", label_smoothing=label_smoothing)
     loss = summed / positions
     num_right = (flat.detach().argmax(1) == wanted).sum(dtype=torch.float64)
     return loss, num_right if positions == 1 else num_right / positions
+
+
+def binary_cross_entropy(
+    outputs: torch.Tensor, targets: torch.Tensor, weights: torch.Tensor | None = None
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """`hpctrain.nn.loss.binary_cross_entropy`, without the gradient."""
+    check_binary(targets)
+    logits, num_labels = outputs.reshape(targets.shape), targets.shape[1]
+    summed = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum", pos_weight=weights)
+    return summed / num_labels, ((logits.detach() > 0) == (targets > 0.5)).sum(dtype=torch.float64) / num_labels
 
 
 def mean_squared_error(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor]:
@@ -56,6 +66,7 @@ def adversarial(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Ten
 
 LOSSES: Mapping[str, Loss] = {
     "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
+    "binary_cross_entropy": Loss(binary_cross_entropy, ("loss", "accuracy")),
     "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
     "mse": Loss(mean_squared_error),
     "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),

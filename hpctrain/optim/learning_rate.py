@@ -40,4 +40,9 @@ def _decay(settings: Schedule, step: int, total_steps: int) -> float:
         begin = max(settings.warmup_steps - 1, 0)
         done = min(1.0, max(0, step - begin) / max(1, total_steps - 1 - begin))
         return settings.final_factor + (1 - settings.final_factor) * (1 + cos(pi * done)) / 2
+    if settings.name == "warmup_stable_decay":
+        # Hu et al. 2024, "MiniCPM", section 4.2. Until the decay begins, a run can be made longer.
+        length = settings.decay_steps or max(1, total_steps // 10)
+        left = min(1.0, max(0, total_steps - 1 - step) / length)
+        return settings.final_factor + (1 - settings.final_factor) * left
     return 1.0

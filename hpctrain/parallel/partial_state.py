@@ -40,6 +40,14 @@ def by_every_name(model: Any, parts: PartsByName) -> PartsByName:
     return {**parts, **{name: known[id(its)] for name, its in named.items() if id(its) in known}}
 
 
+def names_of_weights(model: Any) -> dict[str, list[str]]:
+    """By each name of a parameter that layers of a torch module share, all of its names."""
+    names: dict[int, list[str]] = {}
+    for name, parameter in model.named_parameters(remove_duplicate=False) if hasattr(model, "named_buffers") else ():
+        names.setdefault(id(parameter), []).append(name)
+    return {name: alike for alike in names.values() if len(alike) > 1 for name in alike}
+
+
 class StateOfParts:
     """Implements `StateSource`: another source, reduced to this rank's parts of its arrays."""
 

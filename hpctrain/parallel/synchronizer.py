@@ -57,6 +57,7 @@ class Synchronizer:
         optimizers: of the model.
         num_steps: steps made by the first optimizer.
         gradient_norm: of the whole model in the last step, before clipping; nan if it was not needed.
+        measures_norm: whether the next step computes it in any case; the same on all ranks that step together.
         join_hooks: which ranks have a batch.
         chunks: used by `forward_backward`, from its first call on.
         layers: the layers of a user's model that are divided among ranks.
@@ -96,7 +97,7 @@ class Synchronizer:
         self.unfreezing: Unfreezing | None = None
         self.gathering, self._agreeing = OpenContexts(), OpenContexts()
         self.num_steps = 0
-        self.gradient_norm = math.nan
+        self.gradient_norm, self.measures_norm = math.nan, False
         self.settings: Parallel | None = None
         self.has_filler, self.num_fillers_left_out = False, 0
         self.join_hooks: JoinHooks = EvenSteps()
@@ -493,7 +494,7 @@ class Synchronizer:
         precision = self.plan.precision
         left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
         left_scale = 1.0 if left is None else float(left)
-        if not (self._clip_norm or precision.scales):
+        if not (self._clip_norm or precision.scales or self.measures_norm):
             if self._serves_loop and self._has_unused_means:
                 self._prepare_norm(optimizer, left_scale, is_scaled=left is not None)
             return True

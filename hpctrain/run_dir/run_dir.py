@@ -12,7 +12,7 @@
       curves.png        loss and accuracy
       pipeline.png      which stage of a pipeline computed what at which time
       trace.json        a timeline of every rank, with run.trace
-      metrics.prom, tensorboard/, mlflow/   metrics for other programs, with run.metrics_to
+      metrics.prom, tensorboard/, mlflow/, wandb/   metrics for other programs, with run.metrics_to
       logs/rank-0000.log
       logs/rank-0000.flight   the last calls of a rank
       logs/stalls.txt         reports of stalls
@@ -156,6 +156,11 @@ class RunDir:
     def mlflow(self) -> Path:
         """The folder with the id of the run in MLflow; also MLflow's store, if it has no other."""
         return self.path / "mlflow"
+
+    @property
+    def wandb(self) -> Path:
+        """The folder with the files of Weights & Biases, and the id of the run there."""
+        return self.path / "wandb"
 
     @property
     def checkpoints(self) -> Path:

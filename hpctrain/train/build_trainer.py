@@ -94,6 +94,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
         retries=part.retries,
         callbacks=part.callbacks,
+        schedule=job.schedule,
     )
 
 

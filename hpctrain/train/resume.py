@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.weights import EMA
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.fingerprint import differences
 from hpctrain.data.first_release import as_first_release, check_class_order
@@ -76,6 +77,10 @@ def resume(
         _check_data(checkpoint.state["data"], trainer.data.fingerprint)
     notes = trainer.model_state.load(checkpoint, checkpoint.state) if trainer.model_state else ()
     trainer.run.tracked.end_restoring()
+    if (average := trainer.average) and checkpoint.names(EMA):
+        trainer.run.session.world.ranks.each(lambda: average.load(checkpoint))
+    elif average:
+        notes += ("the checkpoint has no moving average of the weights: it begins with the next step",)
     trainer.start_at(checkpoint.step, checkpoint.state, is_newest=is_newest)
     log.info("continues from %s", checkpoint.path)
     return notes

@@ -19,6 +19,7 @@ from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.run_dir.continued_job import LoadedJob
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
+from hpctrain.train.initial_weights import load_initial_weights
 from hpctrain.train.resume import first_release_settings, resume
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
@@ -64,6 +65,10 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     run.session.strategy = job.parallel.strategy
     if checkpoint is not None:
         notes += resume(trainer, checkpoint, changed=job.data.changed, is_newest=job.run.resume == "auto")
+    elif job.training.initial_weights:
+        notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module),)
+    if job.training.ema:
+        notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
     if run.world.rank == 0 and trainer.data.preparation:
         write_arrays(run.run_dir.preparation, trainer.data.preparation)

@@ -41,6 +41,9 @@ def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dic
         "bubble": bubble.summary() if bubble else None,
         **_forecast(trainer, totals, trainer.step - first_step),
         "weights_sha256": trainer.weights_sha256,
+        **({"best": trainer.best.summary()} if trainer.best else {}),
+        **({"ema": trainer.training.ema} if trainer.average else {}),
+        **({"early_stopping": trainer.early_stop} if trainer.early_stop else {}),
         **(trainer.balance.report() if trainer.balance else {}),
         **({"error": str(trainer.read_error)} if trainer.read_error else {}),
     }

@@ -94,6 +94,9 @@ class Callback:
     All ranks call each method, between two steps, with the distributed model. So it may use `hpctrain.predict` and
     `hpctrain.consensus`, as well as `run.log`, `run.save` and `run.stop`. A callback with `state_dict()` and
     `load_state_dict()` is part of each checkpoint.
+
+    With asynchronous strategies each rank calls `on_step` at its own pace, with the means that it knows, so that method
+    must not communicate. Ranks meet for the others, in which `consensus` works, and `predict` does not.
     """
 
     def on_start(self, run: Run, model: Any) -> None:

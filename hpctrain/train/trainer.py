@@ -5,28 +5,35 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hpctrain.checkpoint.snapshot import take_snapshot
+from hpctrain.checkpoint.weights import EMA
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError, NonFiniteLossError
-from hpctrain.job.settings import Parallel, Training
+from hpctrain.job.settings import Parallel, Schedule, Training
+from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.state import shards
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.checkpoint_saver import Snapshots
+from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.model_state import ModelState
 from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
 from hpctrain.run.run import Run
 from hpctrain.train.balance import Balance
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
+from hpctrain.train.patience import Plateaus
 from hpctrain.train.step import ADVICE, evaluate, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.task import Callback
 from hpctrain.train.votes import AgreedVotes, Interruption, Votes, late_sums, meet
@@ -63,6 +70,8 @@ class Trainer:
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
         retries: of remote data, whose loaders defer their errors; None: all data are local.
         callbacks: of the task, on all ranks.
+        schedule: for "plateau", whose reductions `learning_rate` does not know.
+        early_stop: the entry `early_stopping` of the summary, if that has ended the run.
         weights_sha256: hash of the final weights.
         read_error: why ranks have stopped, if it was for remote data; the same on all.
     """
@@ -87,6 +96,8 @@ class Trainer:
     balance: Balance | None = None
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
+    schedule: Schedule = field(default_factory=Schedule)
+    early_stop: Mapping[str, Any] = field(default_factory=dict, init=False)
     weights_sha256: str = field(default="", init=False)
     read_error: HpctrainError | None = field(default=None, init=False)
 
@@ -101,6 +112,22 @@ class Trainer:
         self._votes = Votes()  # votes of all ranks: what to do when they meet
         self._num_skipped = 0  # number of consecutive skipped steps
         self._unread: tuple[int, HpctrainError] | None = None  # this rank's first failed read, after so many steps
+        self.average = MovingAverage(self.synchronizer, self.training.ema, EMA) if self.training.ema else None
+        self.best: BestCheckpoint | None = None
+        self._plateaus = self._watch_metrics()
+        # Also if ranks do not step together, because all of them need the result.
+        self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks)
+
+    def _watch_metrics(self) -> Plateaus:
+        """Raises SettingsError, on all ranks, for the name of a metric that the job does not have."""
+        run, names, terms = self.run, [], getattr(self.engine, "terms", ())
+        if self.training.early_stopping or self.schedule.name == "plateau" or run.settings.checkpoint.keep_best:
+            means = self._means(MetricSums.zero(self.engine.metrics))
+            has_test = self.test_loader(self.plan.axes["data"]) is not None
+            names = [*_named("test", means if has_test else {}), *_named("train", means)]
+        if run.settings.checkpoint.keep_best:
+            self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms)
+        return Plateaus(self.training, self.schedule, names, terms)
 
     @property
     def step(self) -> int:
@@ -120,6 +147,9 @@ class Trainer:
         """
         self.run.num_steps = step
         epoch, self._is_ended = state.get("epoch", {}), bool(state.get("is_ended"))
+        self._plateaus.load(state)
+        if self.best:
+            self.best.load(step)
         if is_newest:
             self.run.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
@@ -147,6 +177,8 @@ class Trainer:
         if 0 < self.step != self.run.saver.saved_step:
             self._save()  # so that a resumed run continues from here, even if this one fails soon
         was_ended = self._is_ended
+        if self.best and self.step < self.total_steps and not was_ended:
+            self.best.go_on()
         for callback in self.callbacks:
             callback.on_start(self.run, self.engine.module)
         # A run preempted at this step exited before evaluating.
@@ -158,18 +190,24 @@ class Trainer:
                 self.balance.adjust(self.run.note)
                 self.timer.end_step()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
-        stopped = stopped and self.step < self.total_steps and not self._is_ended
+        stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
         if (self.run.saver.saved_step != self.step or self._is_ended != was_ended) and not self.read_error:
             self._save()  # before an evaluation, which may be long
-        with self.synchronizer.consensus(whole_layers=False):
+        with self._evaluated_weights():
             if not stopped and not self._evaluate(self.plan.axes["data"]):
                 stopped = True
                 self._note_stop()
-            self.weights_sha256 = self.synchronizer.weights_sha256()
+            if not self.average:
+                self.weights_sha256 = self.synchronizer.weights_sha256()
+        if self.average:
+            with self.synchronizer.consensus(whole_layers=False):
+                self.weights_sha256 = self.synchronizer.weights_sha256()
         if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
             raise error
+        if not stopped and not self.early_stop:
+            self._judge()
         if not self._is_ended:
             self._call_back_evaluation()
         for callback in () if stopped else self.callbacks:
@@ -191,6 +229,11 @@ class Trainer:
                     return True
                 if self.balance and self.balance.is_due:
                     break
+                if self._evaluation_is_due() and self.step % per_epoch:
+                    if self.train_loader.has_thread:
+                        break  # its thread may read the same files as the evaluation
+                    if self._evaluate_on_the_way():
+                        return True
         return False
 
     def _next(self, batches: Iterator[Batch]) -> Batch | None:
@@ -245,14 +288,22 @@ class Trainer:
         self._note_stop()
 
     def _run_step(self, batch: Batch) -> bool:
-        run, rate = self.run, self.learning_rate(self.step, self.total_steps)
+        run, rate = self.run, self.learning_rate(self.step, self.total_steps) * self._plateaus.factor
+        is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
+        self.synchronizer.measures_norm = is_logged
         mine = Votes(
             stop=bool(run.stop_request) or run.wants_end or self._unread is not None,
             save=run.wants_checkpoint or run.saver.is_due_by_time(),
         )
+        if class_weights := getattr(self.engine, "class_weights", None):
+            with self.timer.section("compute"):
+                class_weights.begin_step(batch.targets, self.plan.world if self.plan.execution_mode.together else None)
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
         if agreed.is_finite:
             self._num_skipped = 0
+            if self.average:
+                with self.timer.section("optimizer"):
+                    self.average.update()
         else:
             self._handle_non_finite(batch, agreed)
         self.run.num_steps += 1
@@ -262,7 +313,8 @@ class Trainer:
         self._epoch_sums += agreed.sums + late if agreed.is_finite else late
         stops = together and self._votes.stop
         saves = together and (self._votes.save or self.run.saver.is_due_by_steps(self.step))
-        record = self._record(batch, agreed.sums + late, rate, seconds)
+        norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
+        record = self._record(batch, agreed.sums + late, rate, seconds, norm)
         self.run.report(lambda reporter: reporter.keep_step(record))
         for callback in self.callbacks:
             callback.on_step(run, self.engine.module, record.metrics)
@@ -283,6 +335,7 @@ class Trainer:
             self._meeting = None  # the meeting is over
         is_last, saves = self.step == self.total_steps, self.run.saver.is_due_by_steps(self.step)
         is_due = votes or self.plan.execution_mode.has_met or is_last or saves
+        is_due = is_due or (self._all_evaluate and self._evaluation_is_due())
         if self._meeting is None and is_due:
             self._meeting, self._votes = meet(self.plan, self.step, votes)
         return self._meeting == self.step
@@ -316,7 +369,9 @@ class Trainer:
         if not self.run.reporters:  # if ranks do not step together, no other rank knows it
             log.warning("%s", note)
 
-    def _record(self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float]) -> StepRecord:
+    def _record(
+        self, batch: Batch, sums: MetricSums, rate: float, seconds: dict[str, float], more: Mapping[str, float]
+    ) -> StepRecord:
         # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
         is_first = not any(self.plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
         self.run.statistics.add(seconds, len(batch) if is_first else 0)
@@ -333,7 +388,7 @@ class Trainer:
             samples=sums.samples,
             seconds=seconds,
             bytes_sent=self.plan.world.traffic.bytes_sent,
-            more=means,
+            more={**means, **more},
         )
 
     def _means(self, sums: MetricSums) -> dict[str, float]:
@@ -342,6 +397,8 @@ class Trainer:
         return {**means, "perplexity": float(np.exp(means["loss"]))} if self.has_perplexity else means
 
     def _evaluation_is_due(self) -> bool:
+        if steps := self.training.evaluate_every_steps:
+            return self.step % steps == 0
         every = self.training.evaluate_every
         ended = self.step % self.train_loader.batches_per_epoch == 0
         return bool(every) and ended and self.epoch % every == 0
@@ -353,18 +410,48 @@ class Trainer:
         step.
         """
         mode = self.plan.execution_mode
-        if not mode.evaluates or self.step >= self.total_steps:  # at the end, all ranks evaluate
+        if not (mode.evaluates or self._all_evaluate) or self.step >= self.total_steps:  # at the end, all evaluate
             return False
-        together = mode.evaluators.size == self.plan.axes["data"].size
-        with self.synchronizer.consensus(whole_layers=False) if together else nullcontext():
-            stops = not self._evaluate(mode.evaluators) and together
+        group = self.plan.axes["data"] if self._all_evaluate else mode.evaluators
+        together = group.size == self.plan.axes["data"].size
+        with self._evaluated_weights() if together else nullcontext():
+            stops = not self._evaluate(group) and together
         if stops:
             self._save_and_stop()
         else:
+            self._judge()
             self._call_back_evaluation()
-            stops = mode.together and self._agree_on_end()
+            stops = self._agree_on_end() or bool(self.early_stop)
         self.timer.end_step()  # time of the evaluation does not belong to the next step
         return stops
+
+    def _evaluated_weights(self) -> AbstractContextManager[None]:
+        return self.average.in_model() if self.average else self.synchronizer.consensus(whole_layers=False)
+
+    def _judge(self) -> None:
+        """Draw the conclusions from an evaluation. All ranks.
+
+        Its checkpoint is written before callbacks get the result, because a continued run repeats the evaluation.
+        """
+        run, best, is_due = self.run, self.best, self._evaluation_is_due()
+        if not (best or self._plateaus):
+            return
+        figures = self.plan.world.comm.gather_objects(self.final)[0]  # only rank 0 may know all training samples
+        if is_due and self.step < self.total_steps:  # after the last step, a longer run counts it when it starts
+            if note := self._plateaus.add(self.step, figures):
+                run.note(note)
+            self.early_stop = self._plateaus.early_stop()
+        value = figures[best.metric.name] if best else 0.0
+        is_best = best is not None and best.is_better(value)
+        if (is_best or self.early_stop) and run.saver.saved_step != self.step:
+            self._save()
+        if best and is_best:
+            best.mark(self.step, value, is_extra=not is_due)
+        if stop := self.early_stop:
+            run.note(
+                f"early stopping after step {self.step:,}: {stop['metric']} has not improved since step "
+                f"{stop['step']:,}; to go on, set training.early_stopping.patience={stop['since'] + 1} or more"
+            )
 
     def _evaluate(self, group: Group) -> bool:
         """Returns whether it was completed, because ranks did not stop it.
@@ -403,12 +490,20 @@ class Trainer:
 
     def _save(self) -> None:
         epoch = {**self._epoch_sums.metrics, "samples": self._epoch_sums.samples}
-        state = {"epoch": epoch, **self.state, **({"is_ended": True} if self._is_ended else {})}
+        state = {"epoch": epoch, **self.state, **self._plateaus.state()}
+        state |= {"is_ended": True} if self._is_ended else {}
         try:
-            self.run.write_checkpoint(state, *([self.model_state.snapshots()] if self.model_state else []))
+            self.run.write_checkpoint(state, self._snapshots())
         except NonFiniteLossError as error:
             error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
             raise
+
+    def _snapshots(self) -> Snapshots:
+        if self.model_state:
+            yield from self.model_state.snapshots()
+        if self.average:
+            comm = self.plan.world.comm
+            yield take_snapshot(comm, shards(comm, self.average.segments()))
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

@@ -58,9 +58,9 @@ class Run(Section):
         "", description="stage: folder for the copies in the local storage of each node; empty: $TMPDIR, or else /tmp"
     )
     stage_keep: bool = Field(False, description="stage: keep the copies on the nodes at the end, for the next job")
-    metrics_to: list[Literal["tensorboard", "mlflow", "prometheus"]] = Field(
+    metrics_to: list[Literal["tensorboard", "mlflow", "prometheus", "wandb"]] = Field(
         [],
         description="other programs that get the metrics: TensorBoard (event files in the run directory); MLflow "
         "(server in MLFLOW_TRACKING_URI, or else the run directory); Prometheus (metrics.prom in the run "
-        "directory)",
+        "directory); Weights & Biases (as its variables say, e.g. WANDB_MODE=offline)",
     )

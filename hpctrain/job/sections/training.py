@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import Field
 
-from hpctrain.job.sections.section import Section
+from hpctrain.job.sections.section import FilePath, Section, Words
 
 
 class LossFacts(NamedTuple):
@@ -24,11 +24,21 @@ class LossFacts(NamedTuple):
 
 LOSSES: Mapping[str, LossFacts] = {
     "adversarial": LossFacts("classes", ("accuracy", "classifier_accuracy", "generator_loss")),  # of model.kind=gan
+    "binary_cross_entropy": LossFacts("values", ("accuracy",)),
     "cross_entropy": LossFacts("classes", ("accuracy",)),
     "mse": LossFacts("values"),
     "reconstruction": LossFacts("inputs", ("reconstruction_error",)),
 }
 """All values of `training.loss` are here."""
+
+
+class EarlyStopping(Section):
+    """The table `training.early_stopping`."""
+
+    metric: str = "loss"
+    patience: int = Field(5, ge=1)
+    min_delta: float = Field(0.0, ge=0.0)
+    mode: Literal["auto", "min", "max"] = "auto"
 
 
 class Training(Section):
@@ -42,10 +52,11 @@ class Training(Section):
         1, ge=1, description="number of micro-batches into which a rank divides its part of a batch"
     )
     dtype: Literal["float32", "float64"] = Field("float32", description="type of weights, gradients and inputs")
-    loss: Literal["auto", "cross_entropy", "mse", "reconstruction"] = Field(
+    loss: Literal["auto", "cross_entropy", "binary_cross_entropy", "mse", "reconstruction"] = Field(
         "auto",
-        description="cross_entropy for classes, mse for values, reconstruction for the inputs themselves; auto: "
-        "integers and words are classes, real numbers are values, and an autoencoder reconstructs",
+        description="cross_entropy for classes, binary_cross_entropy for one or several labels that are 0 or 1, mse "
+        "for values, reconstruction for the inputs themselves; auto: integers and words are classes, real numbers "
+        "are values, and an autoencoder reconstructs",
     )
     label_smoothing: float = Field(
         0.0,
@@ -53,6 +64,11 @@ class Training(Section):
         lt=1.0,
         description="cross_entropy: fraction of each target that is distributed evenly over all classes, also in "
         "the reported loss",
+    )
+    class_weights: list[Annotated[float, Field(ge=0.0)]] = Field(
+        [],
+        description="cross_entropy: how much each class counts, in the order of the sorted labels; "
+        "binary_cross_entropy: for each label, how much a 1 counts against a 0",
     )
     clip_norm: float = Field(0.0, ge=0.0, description="largest global norm of the gradient; 0: no clipping")
     precision: Literal["full", "bf16_mixed", "fp16_mixed"] = Field(
@@ -73,3 +89,24 @@ class Training(Section):
         "stop", description="if a loss or gradient is NaN or infinite: end the job, or skip the step"
     )
     evaluate_every: int = Field(1, ge=0, description="epochs between evaluations on the test data; 0: only at the end")
+    evaluate_every_steps: int = Field(
+        0, ge=0, description="steps between evaluations; replaces training.evaluate_every if not 0"
+    )
+    early_stopping: Annotated[dict[str, Any], Words('a table, e.g. {metric = "loss", patience = 5}')] = Field(
+        {},
+        description="end the run when a metric has not improved by more than min_delta (0) in patience (5) "
+        'evaluations in a row; mode: "min" or "max", if the name does not say which is better',
+    )
+    ema: float = Field(
+        0.0,
+        ge=0.0,
+        lt=1.0,
+        description="decay of a moving average of the weights, e.g. 0.999, which evaluations, load_model and exports "
+        "use; 0: none",
+    )
+    initial_weights: FilePath = Field(
+        "", description="start from the weights of this run directory, checkpoint or .safetensors file"
+    )
+    new_weights: list[str] = Field(
+        [], description='initial_weights: patterns of names that are not taken from there, e.g. ["head.*"]'
+    )

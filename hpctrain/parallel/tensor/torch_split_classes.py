@@ -15,7 +15,7 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
-from hpctrain.nn.loss import SplitClasses
+from hpctrain.nn.loss import SplitClasses, weighted_targets
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
@@ -59,7 +59,11 @@ class SplitEmbedding(torch.nn.Embedding):
 
 
 def split_cross_entropy(
-    outputs: torch.Tensor, targets: torch.Tensor, classes: SplitClasses, label_smoothing: float = 0.0
+    outputs: torch.Tensor,
+    targets: torch.Tensor,
+    classes: SplitClasses,
+    label_smoothing: float = 0.0,
+    weights: torch.Tensor | None = None,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Summed loss and number of correct predictions, for the logits of this rank's classes, (n, ..., own classes).
 
@@ -68,8 +72,10 @@ def split_cross_entropy(
     positions = targets.numel() // max(len(targets), 1) or 1
     flat = outputs.reshape(-1, outputs.shape[-1])
     loss, num_right, _ = _SplitCrossEntropy.apply(  # type: ignore[no-untyped-call]
-        flat, targets.reshape(-1), classes, label_smoothing
+        flat if weights is None else flat.detach(), targets.reshape(-1), classes, label_smoothing
     )
+    if weights is not None:
+        loss = _losses(flat, targets.reshape(-1), classes, label_smoothing, weights).sum()
     return loss / positions, num_right if positions == 1 else num_right / positions
 
 
@@ -179,15 +185,26 @@ def cross_entropy(
     return loss / len(wanted) if reduction == "mean" else loss  # type: ignore[no-any-return]
 
 
-def _losses(logits: torch.Tensor, targets: torch.Tensor, classes: SplitClasses, smoothing: float) -> torch.Tensor:
+def _losses(
+    logits: torch.Tensor,
+    targets: torch.Tensor,
+    classes: SplitClasses,
+    smoothing: float,
+    weights: torch.Tensor | None = None,
+) -> torch.Tensor:
     """The loss of each position, from functions of torch. Raises an error of torch for unknown classes."""
     axis, logits = classes.axis, logits.float() if logits.itemsize == 2 else logits
     one_each = axis.gathering(Part.of(axis.size, axis.size, axis.rank))
     logits = logits - apply_operator(one_each, logits.detach().amax(-1, keepdim=True)).amax(-1, keepdim=True)
     checked = torch.arange(classes.number, device=targets.device).index_select(0, targets.reshape(-1))
-    of_target = (logits * _distribution(checked.reshape(targets.shape), classes, smoothing, logits.dtype)).sum(-1)
+    if weights is None:
+        wanted, mass = _distribution(checked.reshape(targets.shape), classes, smoothing, logits.dtype), 1
+    else:
+        own = torch.arange(classes.own.start, classes.own.stop, device=targets.device)
+        wanted, mass = weighted_targets(own, checked, weights, smoothing)
+    of_target = (logits * wanted).sum(-1)
     sums = apply_operator(_of_ranks(axis), torch.stack([logits.exp().sum(-1), of_target]))
-    return sums[0].log() - sums[1]
+    return mass * sums[0].log() - sums[1]
 
 
 def _of_ranks(axis: TensorAxis) -> Operator:

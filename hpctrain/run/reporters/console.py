@@ -132,7 +132,13 @@ def _largest(seconds: Mapping[str, float]) -> str:
 
 def results(summary: Mapping[str, Any]) -> Rows:
     """The rows of the closing table with the results; keys that the summary lacks are omitted."""
-    yield from metric_rows(summary.get("final", {}), 2)
+    of_weights = " of the EMA weights" * ("ema" in summary)
+    meanings = {"train": "mean over the last epoch, while training", "test": f"last evaluation{of_weights}"}
+    for label, text in metric_rows(summary.get("final", {}), 2):
+        yield label, f"{text:<8}  ({meanings.get(label.split(' ')[0], 'last logged value')})"
+    if best := summary.get("best"):
+        ((label, text),) = metric_rows({best["metric"]: best["value"]}, 2)
+        yield "best", f"{label} {text} after step {best['step']:,}, in {best['checkpoint']}"
     if summary.get("samples_per_second"):
         yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s"
     step = summary.get("step_seconds", {})

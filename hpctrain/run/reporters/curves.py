@@ -150,6 +150,9 @@ def _draw_trend(axes: Axes, points: Points) -> float:
     mean = np.convolve(y, window, mode="same") / np.convolve(np.ones_like(y), window, mode="same")
     axes.plot(x, y, color=_TRAIN, linewidth=0.8, alpha=0.3)
     axes.plot(x, mean, color=_TRAIN, linewidth=1.8, marker=_dots(x), clip_on=False)
+    num_last = len(window) // 2 + 1  # the window reaches beyond the end
+    which = f"mean of the last {num_last} logged steps" if num_last > 1 else "last logged step"
+    axes.set_title(f"train: {which}", loc="right", color=QUIET, fontsize=9)
     return float(mean[-1])
 
 
@@ -157,6 +160,8 @@ def _draw_points(axes: Axes, points: Points, colour: str) -> float:
     """Draw the values of evaluations, which are exact, as a line with a dot for each; return the end of the curve."""
     x, y = np.array(points).T
     axes.plot(x, y, color=colour, linewidth=1.8, marker="o", markersize=3.5, clip_on=False)
+    which = "; ".join(dict.fromkeys([*filter(None, axes.get_title("right").split("; ")), "dots: evaluations"]))
+    axes.set_title(which, loc="right", color=QUIET, fontsize=9)
     return float(y[-1])
 
 

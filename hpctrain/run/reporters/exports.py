@@ -16,6 +16,7 @@ _NEEDED = {
     "tensorboard": ("tensorboardX", "hpctrain[live]"),
     "mlflow": ("mlflow", "hpctrain[mlflow]"),
     "prometheus": ("prometheus_client", "hpctrain[live]"),
+    "wandb": ("wandb", "hpctrain[wandb]"),
 }
 
 
@@ -30,7 +31,7 @@ def check_installed(kinds: Sequence[str]) -> None:
 def exports(run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callable[[str], None]) -> list[Reporter]:
     """The reporters for run.metrics_to. Each calls `note` once if it cannot write. Rank 0.
 
-    `settings`: a table for each section, which MLflow records as the parameters of the run.
+    `settings`: a table for each section, which MLflow and W&B record as the parameters of the run.
     """
 
     def tensorboard() -> Reporter:
@@ -48,5 +49,10 @@ def exports(run: Run, settings: Mapping[str, Any], run_dir: RunDir, note: Callab
 
         return Prometheus(run_dir.prometheus, run.log_every, NoteOnce(note))
 
-    makers = {"tensorboard": tensorboard, "mlflow": mlflow, "prometheus": prometheus}
+    def wandb() -> Reporter:
+        from hpctrain.run.reporters.wandb import WeightsAndBiases
+
+        return WeightsAndBiases(run_dir.wandb, settings, run.log_every, NoteOnce(note))
+
+    makers = {"tensorboard": tensorboard, "mlflow": mlflow, "prometheus": prometheus, "wandb": wandb}
     return [makers[kind]() for kind in dict.fromkeys(run.metrics_to)]

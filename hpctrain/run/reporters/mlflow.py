@@ -33,6 +33,7 @@ _LONGEST_PARAMETER = 500
 _SECRET = re.compile(r"(?i)token(?![a-z])|secret|passw|credential|(api|access|private)_?key|auth(?![a-z])")
 _NOT_IN_NAMES = re.compile(r"[^\w./ -]")  # MLflow would refuse the whole message
 _USER = re.compile(r"(?<=://)[^/@\s]*@")
+_QUERY = re.compile(r"(://[^?\s]*)\?\S*")  # may have a signature or a token
 
 
 class Mlflow(MetricLines):
@@ -101,7 +102,7 @@ class Sender:
             # the import takes two seconds, which in the thread would slow down the first steps
             self._mlflow = import_module("mlflow")
         except ImportError as error:
-            self.problem = _in_a_line(error)
+            self.problem = in_a_line(error)
         else:
             self._thread.start()
 
@@ -131,7 +132,7 @@ class Sender:
                     self._client.set_terminated(self._run_id, status)
                 self.problem, pause = "", _SECONDS
             except Exception as error:  # no error of the server or its client may end training
-                self.problem, pause = _in_a_line(error), _SECONDS_OF_PATIENCE
+                self.problem, pause = in_a_line(error), _SECONDS_OF_PATIENCE
             if status:
                 return
 
@@ -186,23 +187,30 @@ class Sender:
 
 
 def parameters(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The settings of a job as parameters of MLflow, "section.key" and text.
+    """The settings of a job as parameters of MLflow, "section.key" and text."""
+    for name, value in public_settings(settings):
+        yield name, (value if isinstance(value, str) else written(value))[:_LONGEST_PARAMETER]
 
-    Entries of model.options whose names suggest a secret are omitted, and so are user and password in an address.
+
+def public_settings(settings: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The settings by "section.key", for another service.
+
+    Options whose names suggest a secret are omitted, and so are user, password and query of an address.
     """
     for section, table in settings.items():
         for key, value in table.items():
-            text = _USER.sub("", value if isinstance(value, str) else written(_without_secrets(value)))
-            yield f"{section}.{key}", text[:_LONGEST_PARAMETER]
+            yield f"{section}.{key}", _without_secrets(value)
 
 
 def _without_secrets(value: Any) -> Any:
+    if isinstance(value, str):
+        return _QUERY.sub(r"\1", _USER.sub("", value))
     if isinstance(value, Mapping):
         return {key: _without_secrets(part) for key, part in value.items() if not _SECRET.search(str(key))}
     return [_without_secrets(part) for part in value] if isinstance(value, list) else value
 
 
-def _in_a_line(error: Exception) -> str:
+def in_a_line(error: Exception) -> str:
     """The error as one short line, without the password of an address."""
     text = _USER.sub("", f"{type(error).__name__}: {error}".splitlines()[0])
     return text if len(text) <= 200 else f"{text[:200]}..."

@@ -20,19 +20,21 @@ class ProgressLines(Console):
         super().__init__(stream)
         self._log_every = log_every
         self._window = rates.RecentSteps()
-        self._said = {0}
+        self._said, self._last_step = {0}, 0
 
     def on_start(self, info: RunInfo) -> None:
         """Show the header, and save which steps are always shown."""
         super().on_start(info)
-        self._said = {info.first_step + 1, info.total_steps}
+        self._said, self._last_step = {info.first_step + 1, info.total_steps}, info.total_steps
 
     def on_step(self, record: StepRecord) -> None:
         """Show the step if it is due."""
         super().on_step(record)
         self._window.add(record)
         if record.step % self._log_every == 0 or record.step in self._said:
-            self.say(f"{self.position(record)}  {self._window.summary()}")
+            steps = len(self._window.newest) if record.step == self._last_step else 0
+            which = f"  (metrics: means over the last {steps} steps)" * (steps > 1)
+            self.say(f"{self.position(record)}  {self._window.summary()}{which}")
 
 
 def progress(kind: Literal["auto", "bar", "lines", "none"], log_every: int) -> Console:

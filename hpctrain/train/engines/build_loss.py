@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from math import prod
 from typing import Any
 
+import numpy as np
+
+from hpctrain.arrays.library import library_of
+from hpctrain.collectives.group import Group
+from hpctrain.comm.operation import Op
 from hpctrain.data.dataset import Dataset
+from hpctrain.data.sources.names import shown
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.sections.training import LOSSES, Training
 from hpctrain.nn.loss import Loss, SplitClasses
@@ -30,7 +37,64 @@ def choose_loss(wanted: str, settings: Training, data: Dataset) -> str:
             f"training.label_smoothing={settings.label_smoothing} only works with class targets, but the "
             f'loss of this job is "{name}": omit it'
         )
+    if weights := settings.class_weights:
+        if name not in ("cross_entropy", "binary_cross_entropy"):
+            raise SettingsError(f'training.class_weights needs classes, but the loss of this job is "{name}": omit it')
+        if len(weights) != data.num_outputs or not any(weights):
+            kind = f"classes, in this order: {shown(data.class_names)}" if data.num_classes else "labels"
+            raise SettingsError(
+                f"training.class_weights has {len(weights)} numbers, but needs one, not all 0, for each of the "
+                f"{data.num_outputs} {kind}"
+            )
     return name
+
+
+class ClassWeights:
+    """Makes a cross-entropy torch's weighted mean: its sum over the global batch, divided by that of the weights."""
+
+    METRICS = ("loss", "accuracy", "weighted loss", "weight")
+
+    def __init__(self, weights: Sequence[float], function: Callable[..., Sequence[Any]], classes: int | None) -> None:
+        """`classes`: the number of all, if the logits are only those of some."""
+        self._weights, self._function, self._classes = np.array(weights, np.float64), function, classes
+        self._scale = 1.0
+
+    def begin_step(self, targets: np.ndarray, group: Group | None) -> None:
+        """The step divides by the samples, so scale by their mean weight in the batch of the ranks of `group`."""
+        counts = np.bincount(targets.reshape(-1), minlength=len(self._weights))
+        if group is not None:  # whole numbers, so any mesh gets the same bits; ranks of a replica count alike
+            group.all_reduce(counts, Op.SUM)
+        mean = float((counts / max(counts.sum(), 1) * self._weights).sum())
+        self._scale = 1 / mean if mean else 0.0
+
+    def __call__(self, *arguments: Any) -> Sequence[Any]:
+        """The function of the `Loss`."""
+        *_, logits, targets = arguments
+        num_spare = (self._classes or logits.shape[-1]) - len(self._weights)  # a model may have further outputs
+        weights = _like(logits, np.pad(self._weights, (0, num_spare), constant_values=1.0))
+        loss, *gradient, num_right = self._function(*arguments, weights=weights)
+        weight = weights[targets].sum() / prod(targets.shape[1:])
+        scaled = [value * self._scale for value in (loss, *gradient)]
+        return *scaled, num_right, loss if gradient else loss.detach(), weight if not gradient else float(weight)
+
+
+def reported(means: dict[str, float]) -> dict[str, float]:
+    """The means over samples of the metrics of a built-in loss, with a weighted loss in the place of its two parts."""
+    if "weight" in means:
+        total, weight = means.pop("weighted loss"), means.pop("weight")
+        means["loss"] = total / weight if weight else 0.0
+    return means
+
+
+def _like(array: Any, values: np.ndarray) -> Any:
+    """With the library, dtype and device of `array`."""
+    library = library_of(array)
+    library.from_host(values, made := library.empty(array, len(values)))
+    return made
+
+
+def _with_label_weights(function: Callable[..., Sequence[Any]], weights: Sequence[float], *arguments: Any) -> Any:
+    return function(*arguments, weights=_like(arguments[-1], np.array(weights)))
 
 
 def build_loss(
@@ -56,4 +120,9 @@ def build_loss(
         loss = replace(loss, function=partial(split_cross_entropy, classes=classes))
     if settings.label_smoothing:
         loss = replace(loss, function=partial(loss.function, label_smoothing=settings.label_smoothing))
+    if settings.class_weights and name == "cross_entropy":
+        weighted = ClassWeights(settings.class_weights, loss.function, classes.number if classes else None)
+        return Loss(weighted, weighted.METRICS, weighted)
+    if settings.class_weights:
+        return replace(loss, function=partial(_with_label_weights, loss.function, settings.class_weights))
     return loss

@@ -17,6 +17,7 @@ from hpctrain.nn.experts import Experts
 from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.parallel.step import MetricSums
+from hpctrain.train.engines.build_loss import reported
 
 
 @dataclass
@@ -62,6 +63,7 @@ class NnEngine:
         self.optimizer = optimizer
         self._xp = xp
         self._loss = loss
+        self.class_weights = loss.class_weights
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         self.metrics: Sequence[str] = (*loss.metrics, *(["dropped_tokens"] if self._experts else []))
         self._chunks = chunks or {0: model}
@@ -86,7 +88,7 @@ class NnEngine:
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Over samples."""
-        return sums.means()
+        return reported(sums.means())
 
     @property
     def num_weights(self) -> int:

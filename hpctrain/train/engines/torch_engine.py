@@ -20,6 +20,7 @@ from hpctrain.parallel.step import MetricSums
 from hpctrain.run.device import describe_device
 from hpctrain.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.train.engines.build_loss import reported
 
 
 class TorchEngine(TorchChunks):
@@ -48,6 +49,7 @@ class TorchEngine(TorchChunks):
         super().__init__(model.train(), compute, loss, domain)
         self.optimizer = optimizer
         self._input_dtype = inputs
+        self.class_weights = loss.class_weights
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         if self._experts:
             self.metrics = *self.metrics, "dropped_tokens"
@@ -70,7 +72,7 @@ class TorchEngine(TorchChunks):
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Over samples."""
-        return sums.means()
+        return reported(sums.means())
 
     @property
     def num_weights(self) -> int:

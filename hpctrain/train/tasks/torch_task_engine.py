@@ -59,6 +59,7 @@ class TaskEngine(LoopChunks):
         self._current = SeededDraws(0, 0)
         self._task, self._synchronizer, self._terms = task, synchronizer, terms
         self._seed, self._prepare, self._has_own_schedule = seed, prepare, has_own_schedule
+        self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
         self._buffers = BufferSnapshot(self.model)
         self._seeded: dict[int, SeededDraws] = {}  # by the id of the passes of this batch

@@ -11,7 +11,16 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.train.task import Task, overrides
 
-_RESERVED = ("step", "epoch", "samples", "seconds", "learning_rate", "samples_per_second", "bytes_sent")
+_RESERVED = (
+    "step",
+    "epoch",
+    "samples",
+    "seconds",
+    "learning_rate",
+    "samples_per_second",
+    "bytes_sent",
+    "gradient_norm",
+)
 _MAIN = "main_loss"  # a term that is called "loss", besides others
 
 

@@ -1,0 +1,141 @@
+"""`training.initial_weights`: a new run starts from the weights of another run, of a checkpoint, or of a file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpctrain.arrays.library import OnHost
+from hpctrain.checkpoint import manifest, reader
+from hpctrain.checkpoint.tensor_file import WeightFile
+from hpctrain.checkpoint.weights import describe_weights, weight_arrays
+from hpctrain.comm.communicator import Communicator
+from hpctrain.errors import CheckpointError, SettingsError
+from hpctrain.job.settings import Training
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.shards import Slices
+from hpctrain.parallel.partial_state import names_of_weights
+from hpctrain.parallel.state import ArrayKind, WholeState
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.printable import shell_line
+from hpctrain.run_dir.run_dir import RunDir
+
+_PICKLED = (".pt", ".pth", ".bin", ".ckpt", ".pkl")
+_CONVERT = (
+    'import sys, torch, safetensors.torch as s; weights = torch.load(sys.argv[1], map_location="cpu", '
+    "weights_only=True); s.save_file({k: v.contiguous().clone() for k, v in weights.items()}, sys.argv[2])"
+)
+_MOST_SHOWN = 8  # names of each kind in a message
+
+
+class _Given(NamedTuple):
+    shape: tuple[int, ...]
+    read: Callable[[Slices | None], np.ndarray]
+
+
+class _Converted:
+    """Implements `StateSource`: the given arrays with the dtypes of the model."""
+
+    def __init__(self, given: Mapping[str, _Given], expected: Mapping[str, ArrayKind]) -> None:
+        self._given = given
+        self.arrays = {f"model/{name}": kind for name, kind in expected.items()}
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        return self._given[name.removeprefix("model/")].read(slices).astype(self.arrays[name].dtype, copy=False)
+
+
+def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any) -> str:
+    """Each rank reads its part; returns a note. All ranks; raises SettingsError on all of them."""
+    world, path = synchronizer.plan.world, Path(settings.initial_weights)
+    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    try:
+        given, description = _open(path, world.comm, ranks)
+    except CheckpointError as error:
+        raise SettingsError(f"training.initial_weights: {error}") from None
+    with synchronizer.full_state() as segments:
+        own = {one.name.removeprefix("model/"): one for one in segments if one.kind == "model"}
+        kinds = {name: ArrayKind(one.global_shape, OnHost(one.values).dtype.name) for name, one in own.items()}
+        expected = {name: kind for of_rank in ranks.gather(kinds) for name, kind in of_rank.items()}
+        is_new = partial(_matches, patterns=settings.new_weights)
+        fresh = WholeState(world, [one for name, one in own.items() if is_new(name)])
+    tied = [names for of_rank in ranks.gather([*names_of_weights(module).values()]) for names in of_rank]
+    for pattern in settings.new_weights:
+        if not any(fnmatchcase(name, pattern) for name in (*expected, *given)):
+            raise SettingsError(f'training.new_weights: "{pattern}" fits no weight; there are {_some([*expected])}')
+    given = {name: array for name, array in given.items() if not is_new(name)}
+    for names in tied:  # a file may have them under one name
+        if found := next((given[name] for name in names if name in given), None):
+            given = {name: array for name, array in given.items() if name not in names}
+            given |= {name: found for name in names if name in expected}
+    new = [name for name in expected if is_new(name) and name not in given]
+    given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
+    _check_fit(path, given, expected)
+    synchronizer.load_full_state(_Converted(given, expected))
+    return f"starts from {description}" + f"; new: {_some(new)}" * bool(new)
+
+
+def _matches(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _Given], str]:
+    """The arrays by the names of `state_dict()`, and what they are."""
+    kind = ranks.collect(lambda: _kind_of(path))[0]
+    if kind == "file":
+        file = ranks.each(lambda: WeightFile(path))
+        return {name: _Given(shape, partial(file.read, name)) for name, shape in file.shapes.items()}, str(path)
+    found, problems = (
+        (reader.read(path, comm), []) if kind == "checkpoint" else reader.newest(RunDir(path).storage, comm)
+    )
+    if found is None:
+        raise CheckpointError(
+            "; ".join(problems) or f"{path} has no checkpoint; of a folder, name its .safetensors file"
+        )
+    arrays = weight_arrays(found)
+    given = {name: _Given(found.arrays[array].shape, partial(found.read, array)) for name, array in arrays.items()}
+    return given, "; ".join([f"{describe_weights(found)} of {path}", *problems])
+
+
+def _kind_of(path: Path) -> str:
+    if not path.exists():
+        raise CheckpointError(f"there is no file or folder {path} (in {Path.cwd()})")
+    if path.is_dir():
+        return "checkpoint" if (path / manifest.NAME).exists() else "run"
+    if path.suffix in _PICKLED:
+        command = shell_line(["python", "-c", _CONVERT, str(path), str(path.with_suffix(".safetensors"))])
+        raise CheckpointError(
+            f"{path} is a pickle, which hpctrain does not read. If you trust it, convert it: {command}"
+        )
+    return "file"
+
+
+def _check_fit(path: Path, given: Mapping[str, _Given], expected: Mapping[str, ArrayKind]) -> None:
+    problems = {
+        "missing there": [name for name in expected if name not in given],
+        "not in the model": [name for name in given if name not in expected],
+        "other shapes": [
+            f"{name} ({[*given[name].shape]} there, {[*kind.shape]} here)"
+            for name, kind in expected.items()
+            if name in given and given[name].shape != kind.shape
+        ],
+    }
+    if listed := "; ".join(f"{problem}: {_some(names)}" for problem, names in problems.items() if names):
+        layers = dict.fromkeys(
+            name.split()[0].rpartition(".")[0] or name for names in problems.values() for name in names
+        )
+        patterns = ", ".join(
+            f'"{layer}{".*" * (layer not in (*given, *expected))}"' for layer in [*layers][:_MOST_SHOWN]
+        )
+        raise SettingsError(
+            f"training.initial_weights: {path} does not fit the model; {listed}. To leave these out and start them "
+            f"from random values, as for a new head, set training.new_weights = [{patterns}]"
+        )
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MOST_SHOWN]) + f" and {len(names) - _MOST_SHOWN:,} more" * (len(names) > _MOST_SHOWN)
