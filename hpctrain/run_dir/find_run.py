@@ -27,8 +27,8 @@ def find_run(named: str = "", *, is_trained: bool = False) -> RunDir:
     for folder in (path, RUNS / named):
         if _is_run(folder):
             # The directory that a script names is often runs/NAME, which also gets its Slurm jobs.
-            jobs = _runs_in(folder) if folder is not path else ()
-            return _newest(iter([RunDir(folder.resolve()), *jobs]), is_trained) or RunDir(folder)
+            below = _runs_in(folder) if folder is not path else ()
+            return _newest(iter([RunDir(folder.resolve()), *below]), is_trained) or RunDir(folder)
         if newest := _newest(_runs_in(folder), is_trained):
             return newest
     if path.is_dir() or (len(path.parts) > 1 and path.parent.is_dir()):
