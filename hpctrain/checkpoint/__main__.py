@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,12 +40,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         (_list, "list the checkpoints, and whether they are complete"),
         (_verify, "read every byte, and compare it with the checksums"),
         (_show, "show the step, the settings and each array of a checkpoint"),
-        (_export, "write the weights to one safetensors file for plain torch"),
+        (_export, "write the weights to one safetensors file for plain torch, or to a folder for transformers"),
     ):
         its = commands.add_parser(command.__name__.removeprefix("_"), help=words, description=f"{words}.".capitalize())
         its.add_argument("path", metavar="PATH", type=Path)
         its.set_defaults(command=command)
-    its.add_argument("file", metavar="FILE", type=Path, help="output file, e.g. model.safetensors")
+    its.add_argument("file", metavar="FILE", type=Path, help="output file, e.g. model.safetensors, or folder")
+    its.add_argument(
+        "--format",
+        choices=("safetensors", "pretrained"),
+        default="safetensors",
+        help="pretrained: for a run with task.kind, a folder for from_pretrained() of transformers",
+    )
+    its.add_argument("--adapter", action="store_true", help="pretrained: only the adapter of LoRA, not merged")
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
@@ -105,9 +114,24 @@ def _export(given: Namespace) -> int:
 
     if given.file.exists():
         raise InputError(f"{given.file} already exists: use another name, or remove it")
+    if given.adapter and given.format != "pretrained":
+        raise InputError("--adapter needs --format pretrained")
     checkpoint = _newest(given.path).verify()
+    if given.format == "pretrained":
+        return _export_pretrained(checkpoint, given)
     num_arrays = export(checkpoint, given.file)
     say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}")
+    return 0
+
+
+def _export_pretrained(checkpoint: Checkpoint, given: Namespace) -> int:
+    from hpctrain.checkpoint.weights import describe_weights
+
+    if find_spec("torch") is None:
+        raise InputError('--format pretrained needs torch and transformers: pip install "hpctrain[pretrained]"')
+    exporter = import_module("hpctrain.pretrained.torch_export")  # a plug-in: it stands above this subpackage
+    what = exporter.export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=True)
+    say(f"{given.file}: {what}, with {describe_weights(checkpoint)}")
     return 0
 
 

@@ -17,7 +17,7 @@ from hpctrain.train.build_model import check_sequences
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.forecast.strategy_candidates import Candidates
 from hpctrain.train.task import Task
-from hpctrain.train.tasks.find_task import check_methods, task_factory
+from hpctrain.train.tasks.find_task import check_methods, create_task, task_factory
 
 
 def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
@@ -48,6 +48,8 @@ def check_packages(job: Job, on_gpus: bool) -> None:
     check_installed(job.run.metrics_to)
     if find_spec(job.model.engine) is None:
         import_library(job.model.engine)
+    if job.task.kind:  # this also downloads the model, which compute nodes may be unable to
+        create_task(job)
     setting, factory = ("task.factory", job.task.factory) if job.has_task else ("model.factory", job.model.factory)
     if not factory:
         return

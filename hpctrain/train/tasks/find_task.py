@@ -8,8 +8,17 @@ from typing import Any
 
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.train.task import Task, overrides
+
+_KINDS = {
+    "causal_lm": "hpctrain.pretrained.torch_causal_lm:CausalLM",
+    "text_classification": "hpctrain.pretrained.torch_text_classification:TextClassification",
+    "image_classification": "hpctrain.pretrained.torch_image_classification:ImageClassification",
+}
+"""They stand on `Task` as those of users do, and are imported by name in the same way."""
+_ALONE = RankGroup(0, 1, lambda value: [value])
 
 
 def task_factory(settings: job.Task) -> Callable[..., Any]:
@@ -24,8 +33,12 @@ def task_factory(settings: job.Task) -> Callable[..., Any]:
     return factory
 
 
-def create_task(settings: job.Task) -> Task:
-    """Raises ModelError; an error inside the factory itself is not changed."""
+def create_task(whole: job.Job, ranks: RankGroup = _ALONE) -> Task:
+    """All `ranks`. Raises subclasses of InputError; an error inside the factory itself is not changed."""
+    settings = whole.task
+    if settings.kind:
+        pretrained: Task = find_function("task.kind", _KINDS[settings.kind])(whole.data, whole.model, ranks)
+        return pretrained
     task = task_factory(settings)(**settings.options)
     if not isinstance(task, Task):
         raise ModelError(

@@ -50,8 +50,9 @@ def create_module(
     """
     in_float64 = job.training.dtype == "float64"
     can_wait = deferred and device.type == "cpu" and not in_float64
-    make = partial(deferred_init, task.model) if can_wait else task.model
-    module = seeded(job.run.seed, partial(checked_model, make, task.model, size_check) if size_check else make)
+    own = getattr(task, "deferred_model", None)  # of a task that reads its weights from files
+    make = (own or partial(deferred_init, task.model)) if can_wait else task.model
+    module = seeded(job.run.seed, partial(checked_model, make, own or task.model, size_check) if size_check else make)
     if not isinstance(module, torch.nn.Module):
         raise ModelError(f"model() of the task {type(task).__name__} returned a {type(module).__name__}, not a module")
     if not any(parameter.requires_grad for parameter in module.parameters()):

@@ -71,7 +71,7 @@ def task_workload(task: Task, job: Job, samples: TaskSamples, group: Group) -> I
 
 def task_workload_alone(job: Job) -> AbstractContextManager[TaskWorkload]:
     """The same for the task of a job, in a process without a run."""
-    task = seeded(job.run.seed, partial(create_task, job.task))
+    task = seeded(job.run.seed, partial(create_task, job))
     check_methods(task, job)
     data = seeded(job.run.seed, partial(TaskData.of, task, seed=job.run.seed, rank=0, workers=0, prefetch=0))
     return task_workload(task, job, data.train, Group(Solo()))

@@ -56,17 +56,20 @@ def load_task(job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool
     """Raises ModelError if the task cannot be created, or its model does not fit the checkpoint."""
     advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
     in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
-    with generators_kept():
-        try:
-            task: Any = given or seeded(job.run.seed, partial(create_task, job.task))
-        except ModelError as error:
-            raise ModelError(f"{error}; or {advice}") from None
-        module = seeded(job.run.seed, task.model)
-    if in_float64:
-        module.double()
 
     def tree(name: str) -> Any:
         return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
+
+    with generators_kept():
+        try:
+            task: Any = given or seeded(job.run.seed, partial(create_task, job))
+        except ModelError as error:
+            raise ModelError(f"{error}" if job.task.kind else f"{error}; or {advice}") from None
+        if job.task.kind and "task" in objects:  # the classes of its model
+            task.load_state_dict(tree("task"))
+        module = seeded(job.run.seed, task.model)
+    if in_float64:
+        module.double()
 
     weights = {} if "layout" in objects["model"] else tree("model")["model"]
     for name, array in weight_arrays(checkpoint, ema=ema).items():

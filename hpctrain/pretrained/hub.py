@@ -1,0 +1,122 @@
+"""Finds the folder of a pretrained model: the user's own, or one in the cache of the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+from hpctrain.errors import EnvironmentProblem, HpctrainError, ModelError, is_out_of_memory
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.url import without_credentials
+from hpctrain.whole_file import read_json_object
+
+_WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
+_SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
+_TOKENIZERS = ("tokenizer.json", "vocab.json", "vocab.txt", "*.model")
+_PROCESSORS = ("preprocessor_config.json", "processor_config.json")
+
+
+def check_installed(*, lora: bool) -> None:
+    """Raise EnvironmentProblem if a package is missing."""
+    for package in ("transformers", "PIL", *["peft"] * lora):
+        if find_spec(package) is None:
+            raise EnvironmentProblem(f'task.kind needs the package {package}: pip install "hpctrain[pretrained]"')
+
+
+def model_folder(name: str, ranks: RankGroup, *, for_images: bool) -> Path:
+    """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
+    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images)))[0]
+    hosts = ranks.gather("" if Path(folder).is_dir() else socket.gethostname())
+    host = hosts[ranks.rank]
+    revision = None if Path(name) == Path(folder) else Path(folder).name
+    is_first = bool(host) and hosts.index(host) == ranks.rank
+    found = ranks.collect(lambda: str(_fetch(name, for_images, revision)) if is_first else "")
+    return Path(found[hosts.index(host)] if host else folder)
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Its safetensors files, whether they exist or not."""
+    index = {} if (folder / _WEIGHTS).exists() else read_json_object(folder / _INDEX) or {}
+    return [folder / name for name in sorted({*index.get("weight_map", {}).values()}) or [_WEIGHTS]]
+
+
+def _fetch(name: str, for_images: bool, revision: str | None = None) -> Path:
+    folder = Path(name) if Path(name).is_dir() else _from_hub(name, for_images, revision)
+    if lack := _lack(folder, for_images):
+        raise ModelError(f'model.pretrained "{name}" {lack}')
+    return folder
+
+
+def _from_hub(name: str, for_images: bool, revision: str | None) -> Path:
+    """A complete copy in the cache is used without a request: nodes may be offline, and the model must not change."""
+    from huggingface_hub import constants, snapshot_download, try_to_load_from_cache
+
+    with suppress(ValueError):  # not the form of a name
+        cached = try_to_load_from_cache(name, "config.json", revision=revision)
+        if isinstance(cached, str) and not _lack(Path(cached).parent, for_images):
+            return Path(cached).parent
+    try:
+        with quiet():
+            folder = Path(
+                snapshot_download(name, revision=revision, allow_patterns=[*_SMALL_FILES], ignore_patterns="*/*")
+            )
+            snapshot_download(name, revision=folder.name, allow_patterns=[file.name for file in weight_files(folder)])
+    except Exception as error:  # those of the hub, of its HTTP client, and of the disk
+        raise ModelError(
+            f'model.pretrained "{without_credentials(name)}" is no folder on {socket.gethostname()} (in {Path.cwd()}), '
+            f"is not in the cache {constants.HF_HUB_CACHE}, and cannot be downloaded ({_first_line(error)}): check the "
+            "name; a private or gated model needs `hf auth login`; for nodes without internet, run `hf download NAME` "
+            "on a login node"
+        ) from None
+    return folder
+
+
+def _lack(folder: Path, for_images: bool) -> str:
+    if (folder / "adapter_config.json").exists():
+        return "is an adapter: name a whole model, such as one that was exported with its adapter merged"
+    if not (folder / "config.json").exists():
+        return "has no config.json: name a folder that save_pretrained() has written"
+    if missing := [file.name for file in weight_files(folder) if not file.exists()]:
+        return f"has no {missing[0]}; pickled weights (.bin) are not read: convert them with save_pretrained()"
+    if not any(any(folder.glob(pattern)) for pattern in (_PROCESSORS if for_images else _TOKENIZERS)):
+        what = "image processor" if for_images else "tokenizer"
+        return f"has no {what}: check task.kind, or save the {what} into its folder with save_pretrained()"
+    return ""
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Context without the progress bars and reports of transformers, which every rank would print."""
+    from transformers.utils import logging
+
+    level, had_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(level)
+        if had_bars:
+            logging.enable_progress_bar()
+
+
+@contextmanager
+def loading(what: str) -> Iterator[None]:
+    """Quiet context that raises ModelError for the errors of transformers and peft."""
+    try:
+        with quiet():
+            yield
+    except Exception as error:
+        if isinstance(error, HpctrainError) or is_out_of_memory(error):
+            raise
+        if "trust_remote_code" in str(error):
+            raise ModelError(f"{what} needs its own code, which is not run: load it in a hpctrain.Task") from None
+        raise ModelError(f"{what} cannot be loaded: {_first_line(error)}") from error
+
+
+def _first_line(error: Exception) -> str:
+    line = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {' '.join(map(without_credentials, line.split())):.300}"

@@ -1,0 +1,206 @@
+"""Reads the records of a corpus: JSON Lines, Parquet, CSV or plain text, in blocks that ranks can divide."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import csv
+import gzip
+import io
+import json
+import lzma
+import sysconfig
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any, TextIO
+
+from hpctrain.data.sources.stdlib import library_files
+from hpctrain.errors import DataError
+from hpctrain.job.pretrained import ENDINGS
+
+_BLOCK_RECORDS, _BLOCK_CHARACTERS = 256, 2**18
+_UNPACK: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
+
+
+@dataclass(frozen=True)
+class Record:
+    """A line, a row, or a piece of a text.
+
+    Attributes:
+        place: its file and line, for messages.
+        content: its fields; or their JSON, which only the rank that needs them parses.
+    """
+
+    place: str
+    content: Any
+
+    def fields(self) -> dict[str, Any]:
+        """Raises DataError."""
+        try:
+            found = json.loads(self.content) if isinstance(self.content, str) else self.content
+        except (ValueError, RecursionError) as error:
+            raise DataError(
+                f"{self.place} is not JSON ({getattr(error, 'msg', 'too large')}): write one object in each line, "
+                f"not {self.content.strip():.60}"
+            ) from None
+        if not isinstance(found, dict):
+            raise DataError(f'{self.place} is {found!r:.60}, but must be an object, such as {{"text": "..."}}')
+        return found
+
+    def field(self, fields: dict[str, Any], name: str, setting: str) -> Any:
+        """Raises DataError if it is missing or null."""
+        if fields.get(name) is None:
+            found = "it is null" if name in fields else f"it has {', '.join(map(str, fields)) or 'none':.200}"
+            raise DataError(f'{self.place} has no field "{name}" ({found}): correct the file, or set {setting}')
+        return fields[name]
+
+    def text(self, value: Any, name: str) -> str:
+        """The value of this field. Raises DataError if it is something else."""
+        if not isinstance(value, str):
+            raise DataError(f'{self.place}: "{name}" is {value!r:.60}, but must be a text')
+        return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON may hold half of an emoji
+
+
+def corpus_files(source: str, path: str) -> list[Path]:
+    """The file, or those of this source in the folder. Raises DataError if there are none."""
+    if source == "stdlib":
+        folder = Path(sysconfig.get_path("stdlib"))
+        return [folder / name for name in library_files(folder)]
+    if not Path(path).is_dir():
+        return [Path(path)]
+    files = [
+        file
+        for file in sorted(Path(path).rglob("*"))
+        if file.is_file() and not any(part.startswith((".", "_")) for part in file.relative_to(path).parts)
+        if source == "text" or {*Path(file.name.lower()).suffixes} & {*ENDINGS[source]}
+    ]
+    if not files:
+        raise DataError(f"{path} has no {ENDINGS[source][0]} files: check data.path and data.source")
+    return files
+
+
+def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[list[Record]]:
+    """The same on every rank. Raises DataError.
+
+    Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
+    """
+    for file in files:
+        with reading(file):
+            if source in ("text", "stdlib") and not by_line:
+                yield from ([piece] for piece in _pieces(file))
+                continue
+            block: list[Record] = []
+            for record in {"jsonl": _json, "parquet": _parquet, "csv": _csv}.get(source, _lines)(file):
+                block.append(record)
+                if len(block) == _BLOCK_RECORDS:
+                    yield block
+                    block = []
+            if block:
+                yield block
+
+
+@contextmanager
+def reading(file: Path) -> Iterator[None]:
+    """Context that raises DataError for a file that is unreadable or damaged."""
+    try:
+        yield
+    except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError, csv.Error) as error:
+        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
+
+
+def _open(file: Path, newline: str | None) -> TextIO:
+    with file.open("rb") as raw:
+        head = raw.read(8)
+    binary = next((unpack for magic, unpack in _UNPACK.items() if head.startswith(magic)), open)(file, "rb")
+    is_wide = binary.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+    return io.TextIOWrapper(binary, "utf-16" if is_wide else "utf-8-sig", "surrogateescape", newline)
+
+
+def _numbered(file: Path, newline: str | None = None) -> Iterator[tuple[int, str]]:
+    with _open(file, newline) as text:
+        for number, line in enumerate(text, 1):
+            try:
+                is_text = b"\0" not in line.encode()
+            except UnicodeEncodeError:
+                is_text = False
+            if not is_text:
+                raise DataError(f"{file}, line {number} is not UTF-8 text: save it as UTF-8, or check data.source")
+            yield number, line.removeprefix("\ufeff")  # also where files were joined
+
+
+def _lines(file: Path) -> Iterator[Record]:
+    for number, line in _numbered(file):
+        if line.strip():
+            yield Record(f"{file}, line {number}", {"text": line.rstrip("\n")})
+
+
+def _pieces(file: Path) -> Iterator[Record]:
+    lines: list[str] = []
+    length, first = 0, 1
+    for number, line in _numbered(file):
+        if length >= _BLOCK_CHARACTERS:
+            yield Record(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": False})
+            lines, length, first = [], 0, number
+        lines.append(line)
+        length += len(line)
+    if lines:
+        yield Record(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
+
+
+def _json(file: Path) -> Iterator[Record]:
+    lines = ((number, line) for number, line in _numbered(file) if line.strip())
+    if (first := next(lines, None)) is None:
+        return
+    if first[1].lstrip().startswith("[") or first[1].strip() == "{":
+        yield from _json_document(file)
+    else:
+        yield from (Record(f"{file}, line {number}", line) for number, line in chain([first], lines))
+
+
+def _json_document(file: Path) -> Iterator[Record]:
+    """An array of objects, or indented objects one after the other."""
+    text, decoder = "".join(line for _, line in _numbered(file)), json.JSONDecoder()
+    is_array = text.lstrip().startswith("[")
+    position, counted, line = text.index("[") + 1 if is_array else 0, 0, 1
+    while True:
+        while position < len(text) and text[position] in " \t\n,":
+            position += 1
+        if position == len(text) or (text[position] == "]" and not text[position + 1 :].strip()):
+            break
+        line, counted = line + text.count("\n", counted, position), position
+        try:
+            value, position = decoder.raw_decode(text, position)
+        except json.JSONDecodeError as error:
+            raise DataError(f"{file}, line {error.lineno} is not JSON ({error.msg}): correct it") from None
+        yield Record(f"{file}, line {line}", value if isinstance(value, dict) else json.dumps(value))
+    if is_array == (position == len(text)):
+        raise DataError(f"{file} is not JSON: its brackets do not match; it may be cut off")
+
+
+def _parquet(file: Path) -> Iterator[Record]:
+    from pyarrow.parquet import ParquetFile
+
+    with ParquetFile(file) as table:
+        rows = chain.from_iterable(batch.to_pylist() for batch in table.iter_batches(_BLOCK_RECORDS))
+        yield from (Record(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
+
+
+def _csv(file: Path) -> Iterator[Record]:
+    """The first line has the names, and shows the delimiter."""
+    lines = (line for _, line in _numbered(file, newline=""))
+    header = next(lines, "")
+    csv.field_size_limit(2**31 - 1)
+    rows = csv.reader(chain([header], lines), delimiter=max(",;\t|", key=header.count), strict=True)
+    names = [name.strip() for name in next(rows, [])]
+    try:
+        for row in (row for row in rows if any(cell.strip() for cell in row)):
+            place = f"{file}, line {rows.line_num}"
+            if len(row) != len(names):
+                raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
+            yield Record(place, {name: cell or None for name, cell in zip(names, row, strict=True)})
+    except csv.Error as error:
+        raise DataError(f"{file}, line {rows.line_num} is not CSV: {error}") from None

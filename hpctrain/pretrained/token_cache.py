@@ -1,0 +1,190 @@
+"""The cache of tokenised corpora: all ranks fill an entry together, once, and read it by memory map.
+
+An entry is a folder whose name is a hash of the format, the content of the files, the tokenizer and the settings. It is
+written under another name, and renamed when it is complete: so it needs no lock, and a killed job leaves none.
+
+tokens.int32   the tokens of all records; ~token for one that is not predicted
+ends.int64     where each record ends
+labels.int32   the class of each record, if they have one
+index.json     format, classes, and a checksum of these files
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import socket
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+
+from hpctrain.errors import EnvironmentProblem
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.pretrained.records import Record, reading
+from hpctrain.whole_file import read_json_object, why_not_written, write_json
+
+FORMAT = 1
+_FILES = ("tokens.int32", "ends.int64", "labels.int32")
+_HASHED_BYTES = 2**25  # at once, by one rank
+_ABANDONED_SECONDS = 86_400
+
+Encode = Callable[[list[Record]], tuple[list[Any], list[str]]]
+"""The tokens of each record of a block, and their labels, if any."""
+
+
+class Corpus:
+    """An entry of the cache."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        index = read_json_object(folder / "index.json") or {}
+        self.classes: list[str] = index.get("classes", [])
+        self.checksum: int = index.get("checksum", 0)
+        try:
+            self.is_whole = [(folder / name).stat().st_size for name in _FILES] == index.get("bytes")
+        except OSError:
+            self.is_whole = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Corpus, (self._folder,)  # a spawned worker maps the files itself
+
+    @cached_property
+    def arrays(self) -> tuple[np.ndarray, ...]:
+        """Tokens, ends and labels."""
+        files = [self._folder / name for name in _FILES]
+        return tuple(
+            np.memmap(file, file.suffix[1:], "r") if file.stat().st_size else np.empty(0, file.suffix[1:])
+            for file in files
+        )
+
+    def record(self, number: int) -> np.ndarray:
+        """Its tokens."""
+        tokens, ends, _ = self.arrays
+        return tokens[ends[number - 1] if number else 0 : ends[number]]
+
+
+def tokenised(
+    files: Sequence[Path], blocks: Iterable[list[Record]], encode: Encode, *, key: Any, cache: Path, ranks: RankGroup
+) -> Corpus:
+    """The entry for these files, which is made if there is none. All ranks.
+
+    `key`: all else that the result of `encode` depends on, for JSON. Raises DataError and EnvironmentProblem.
+    """
+    described = json.dumps([FORMAT, key, _content_hashes(files, ranks)], default=str)
+    folder = cache / f"tokens-{FORMAT}-{hashlib.sha256(described.encode()).hexdigest()[:32]}"
+    if not ranks.gather(ranks.rank == 0 and Corpus(folder).is_whole)[0]:
+        partial = ranks.collect(lambda: cache if ranks.rank else _begin(cache))[0]
+        try:
+            ranks.each(lambda: _check_visible(partial.is_dir(), cache))
+            own = islice(blocks, ranks.rank, None, ranks.size)
+            parts = ranks.collect(lambda: _write_part(partial / f"part-{ranks.rank}", map(encode, own)))
+            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, folder))
+        finally:
+            if ranks.rank == 0:
+                shutil.rmtree(partial, ignore_errors=True)
+    corpus = Corpus(folder)
+    ranks.each(lambda: _check_visible(corpus.is_whole, cache))
+    return corpus
+
+
+def _content_hashes(files: Sequence[Path], ranks: RankGroup) -> list[tuple[int, int, str]]:
+    """Of each piece of each file; each rank reads some."""
+
+    def pieces() -> Iterator[tuple[int, int]]:
+        for number, file in enumerate(files):
+            with reading(file):
+                yield from ((number, start) for start in range(0, file.stat().st_size, _HASHED_BYTES))
+
+    def hashed(number: int, start: int) -> tuple[int, int, str]:
+        with reading(files[number]), files[number].open("rb") as file:
+            file.seek(start)
+            return number, start, hashlib.sha256(file.read(_HASHED_BYTES)).hexdigest()
+
+    found = ranks.collect(lambda: [hashed(*piece) for piece in islice(pieces(), ranks.rank, None, ranks.size)])
+    return sorted(piece for of_rank in found for piece in of_rank)
+
+
+def _begin(cache: Path) -> Path:
+    """A new folder to write into. Those that killed jobs have left are removed."""
+    for old in cache.glob("partial-*"):
+        with suppress(OSError):
+            if time.time() - max(path.stat().st_mtime for path in (old, *old.iterdir())) > _ABANDONED_SECONDS:
+                shutil.rmtree(old)
+    with _writing(partial := cache / f"partial-{uuid.uuid4().hex}"):
+        partial.mkdir(parents=True)
+    return partial
+
+
+def _check_visible(is_visible: bool, cache: Path) -> None:
+    if not is_visible:
+        raise EnvironmentProblem(
+            f"{socket.gethostname()} does not see what rank 0 has written to {cache}: set data.cache_dir to a folder "
+            "that all nodes share"
+        )
+
+
+def _write_part(path: Path, encoded: Iterable[tuple[list[Any], list[str]]]) -> tuple[int, set[str]]:
+    """Returns the number of blocks, and the labels that occur."""
+    num_blocks, found = 0, set[str]()
+    with _writing(path), path.open("wb") as file:
+        for records, labels in encoded:
+            np.save(file, np.concatenate([np.asarray(tokens, np.int32) for tokens in records]))
+            np.save(file, np.array([*map(len, records)], np.int64))
+            np.save(file, np.array(labels, np.str_))
+            num_blocks += 1
+            found.update(labels)
+    return num_blocks, found
+
+
+def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path) -> None:
+    """Join the blocks in their order, so that the entry does not depend on the number of ranks."""
+    classes = sorted({label for _, labels in parts for label in labels})
+    numbers = {label: number for number, label in enumerate(classes)}
+    whole, offsets, end, checksum = partial / "whole", [0] * len(parts), 0, 0
+    with _writing(whole):
+        whole.mkdir()
+        with ExitStack() as stack:
+            outputs = [stack.enter_context((whole / name).open("wb")) for name in _FILES]
+            for block in range(sum(num_blocks for num_blocks, _ in parts)):
+                with (partial / f"part-{(rank := block % len(parts))}").open("rb") as part:
+                    part.seek(offsets[rank])
+                    tokens, lengths, labels = (np.load(part) for _ in _FILES)
+                    offsets[rank] = part.tell()
+                arrays = tokens, end + lengths.cumsum(), np.array([numbers[label] for label in labels], np.int32)
+                for output, array in zip(outputs, arrays, strict=True):
+                    output.write(array.data)
+                    checksum = crc32(array.data, checksum)
+                end += len(tokens)
+            for output in outputs:
+                output.flush()
+                os.fsync(output.fileno())
+            sizes = [output.tell() for output in outputs]
+        write_json(whole / "index.json", {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes})
+        if folder.exists() and not Corpus(folder).is_whole:  # as after a purge of old files
+            with suppress(FileNotFoundError):
+                folder.rename(partial / "damaged")
+        try:
+            whole.rename(folder)
+        except OSError:
+            if not Corpus(folder).is_whole:  # else another job was faster
+                raise
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise EnvironmentProblem(
+            f"{path} cannot be written: {why_not_written(error, path)}; data.cache_dir chooses another folder"
+        ) from None

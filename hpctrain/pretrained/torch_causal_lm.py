@@ -1,0 +1,135 @@
+"""The task `causal_lm`: a language model learns the next token of texts, or of the answers in chats."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import exp, inf
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.utils.rnn import pad_sequence
+
+from hpctrain.errors import ModelError
+from hpctrain.pretrained.chat import Spans, render_chat
+from hpctrain.pretrained.records import Record
+from hpctrain.pretrained.token_cache import Corpus
+from hpctrain.pretrained.torch_text_task import TextTask
+from hpctrain.pretrained.torch_token_loss import token_losses
+
+_EDGES = ("begins", "ends")  # fields of the pieces of a plain text
+
+
+class TokenRows:
+    """Samples of at most `max_tokens`: the records of a corpus, or pieces of all of them in a row.
+
+    Attributes:
+        num_cut: records that are longer.
+        num_dropped: samples that are left out, because they have no token to predict.
+    """
+
+    def __init__(self, corpus: Corpus, max_tokens: int, *, packed: bool) -> None:
+        tokens, ends, _ = corpus.arrays
+        starts = np.arange(0, len(tokens), max_tokens) if packed else np.concatenate([[0], ends[:-1]])
+        stops = np.minimum(starts + max_tokens, len(tokens) if packed else ends)
+        is_useful = stops - starts > 1
+        # Most samples end with a token to predict, which spares a pass over the corpus.
+        for row in np.flatnonzero(is_useful)[tokens[stops[is_useful] - 1] < 0]:
+            is_useful[row] = tokens[starts[row] + 1 : stops[row]].max() >= 0
+        self._corpus, self._starts, self._stops = corpus, starts[is_useful], stops[is_useful]
+        self.num_cut, self.num_dropped = 0 if packed else int((stops < ends).sum()), int((~is_useful).sum())
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return torch.from_numpy(np.array(self._corpus.arrays[0][self._starts[index] : self._stops[index]], np.int64))
+
+
+class CausalLM(TextTask):
+    """Its batches are the model's arguments and the next tokens, which are negative where none is predicted."""
+
+    auto_class, peft_type = "AutoModelForCausalLM", "CAUSAL_LM"
+
+    def _config(self) -> Any:
+        from transformers import MODEL_FOR_MASKED_LM_MAPPING
+
+        config = super()._config()
+        is_encoder = type(config) in MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
+        if is_encoder or getattr(config, "is_encoder_decoder", False):
+            raise ModelError(
+                f"{self._name} is a {config.model_type}, which sees the tokens that causal_lm is to predict: use a "
+                "model that generates text, or another task.kind"
+            )
+        if self._data.chat_template:
+            self.preprocessor.chat_template = self._data.chat_template
+        return config
+
+    def datasets(self) -> tuple[Any, Any]:
+        """All ranks."""
+        data = self._data
+        packed = data.source in ("text", "stdlib") if data.packing == "auto" else data.packing
+        is_plain = data.source in ("text", "stdlib")
+        corpora = self._corpora(self.preprocessor.chat_template, by_line=not (is_plain and packed))
+        train, test = (TokenRows(corpus, self.max_tokens, packed=packed) for corpus in corpora)
+        self.fingerprint["values of data.packing"] = int(packed)
+        self.report.append(
+            f"{len(corpora[0].arrays[0]):,} tokens, {'packed into' if packed else 'in padded'} samples of at most "
+            f"{self.max_tokens:,}"
+        )
+        if train.num_cut:
+            self.report.append(f"{train.num_cut:,} records are longer than data.max_tokens, and are cut")
+        if train.num_dropped and not packed:
+            self.report.append(f"{train.num_dropped:,} records are left out: they have no token to predict in them")
+        return self._split(train, test)
+
+    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        text = self._data.text or next((name for name in ("text", "messages", "prompt") if name in first), "text")
+        target = self._data.target or ("completion" if text == "prompt" else "")
+        return [self._tokens(record, text, target) for record in records], []
+
+    def _tokens(self, record: Record, name: str, target: str) -> np.ndarray:
+        fields, tokenizer = record.fields(), self.preprocessor
+        value = record.field(fields, name, "data.text")
+        answer = record.field(fields, target, "data.target") if target else None
+        spans: Spans | None = None
+        if isinstance(value, list):
+            added = [] if answer is None else answer if isinstance(answer, list) else [{"from": "gpt", "value": answer}]
+            tools = fields.get("tools") if isinstance(fields.get("tools"), list) else None
+            text, spans = render_chat(tokenizer, record, [*value, *added], tools)
+            spans = spans[-len(added) :]  # all of them, if none was added
+        elif answer is None:
+            text = record.text(value, name)
+        else:
+            text = (prompt := record.text(value, name)) + record.text(answer, target)
+            spans = [(len(prompt), len(text))]
+        is_piece = self._data.source in ("text", "stdlib")
+        begins, ends = (not isinstance(value, list) and (not is_piece or fields.get(key, True)) for key in _EDGES)
+        encoded = tokenizer(text, add_special_tokens=begins, return_offsets_mapping=bool(spans), verbose=False)
+        tokens, end = np.array(encoded["input_ids"], np.int32), tokenizer.eos_token_id
+        if len(tokens) and tokens[-1] == end and not text.endswith(tokenizer.eos_token):
+            tokens = tokens[:-1]  # the tokenizer has added it
+        has_end = len(tokens) > 0 and tokens[-1] == end
+        if spans:
+            first, last = np.array(encoded["offset_mapping"], np.int64).reshape(-1, 2)[: len(tokens)].T
+            is_predicted = np.any([(last > start) & (first < stop) for start, stop in spans], axis=0)
+            tokens = np.where(is_predicted, tokens, ~tokens)
+        return np.append(tokens, end) if ends and end is not None and not has_end else tokens
+
+    def collate(self, samples: list[Any]) -> Any:
+        """Padded on the right, which no real token of a causal model sees: so it needs no mask."""
+        tokens = pad_sequence(samples, batch_first=True, padding_value=~0)
+        return {"input_ids": torch.where(tokens < 0, ~tokens, tokens)[:, :-1].contiguous()}, tokens[:, 1:]
+
+    def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
+        """The sum over the tokens of each sample."""
+        return token_losses(outputs["logits"], batch[1]).sum(1)
+
+    def weights(self, batch: Any) -> torch.Tensor:
+        """The number of these tokens."""
+        counts: torch.Tensor = (batch[1] >= 0).sum(1)
+        return counts
+
+    def derived_metrics(self, means: Mapping[str, float]) -> dict[str, float]:
+        """Perplexity."""
+        return {"perplexity": inf if means["loss"] > 700 else exp(means["loss"])}

@@ -1,0 +1,124 @@
+"""The task `image_classification`: a folder for each class, with images of any size and mode."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from math import exp, log, sqrt
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+
+from hpctrain.errors import DataError
+from hpctrain.pretrained.torch_task import Classifier
+
+_TRAIN, _TESTS = "train", ("validation", "val", "valid", "test")
+_AREAS, _ASPECT = (0.25, 1.0), 4 / 3  # of a random crop
+
+
+class LabelledImages:
+    """Pairs of the model's input and a class."""
+
+    def __init__(
+        self, files: Sequence[tuple[str, str]], numbers: Mapping[str, int], processor: Any, augment: str
+    ) -> None:
+        """`files`: each with its label. `augment`: the setting."""
+        from PIL import Image
+
+        self._files, self._numbers, self._processor, self._augment = files, numbers, processor, augment
+        square, wide = (self._pixels(Image.new("RGB", (width, 64))).shape for width in (64, 96))
+        self._size, self._keeps_aspect = (square[2], square[1]), square != wide
+
+    def __len__(self) -> int:
+        return len(self._files)
+
+    def __getitem__(self, index: int) -> tuple[dict[str, torch.Tensor], int]:
+        from PIL import Image, ImageOps
+
+        path, label = self._files[index]
+        image, options = read_image(path), {}
+        if "flip" in self._augment and random.random() < 0.5:
+            image = ImageOps.mirror(image)
+        if "crop" in self._augment:
+            image = image.resize(self._size, Image.Resampling.BILINEAR, _random_box(*image.size))
+            options = {"do_resize": False, "do_center_crop": False}
+        elif self._keeps_aspect:
+            image = ImageOps.fit(image, self._size)
+        return {"pixel_values": self._pixels(image, **options)}, self._numbers[label]
+
+    def _pixels(self, image: Any, **options: bool) -> torch.Tensor:
+        pixels: torch.Tensor = self._processor(image, return_tensors="pt", **options)["pixel_values"][0]
+        return pixels
+
+
+class ImageClassification(Classifier):
+    """The model's own image processor resizes test images, and normalises all."""
+
+    auto_class, reads_images = "AutoModelForImageClassification", True
+
+    def datasets(self) -> tuple[Any, Any]:
+        """All ranks."""
+        data, ranks = self._data, self._ranks
+        if (Path(data.path) / _TRAIN).is_dir() and any(path.is_dir() for path in (Path(data.path) / _TRAIN).iterdir()):
+            beside = next((str(path) for name in _TESTS if (path := Path(data.path) / name).is_dir()), "")
+            paths = {"path": str(Path(data.path) / _TRAIN), "test_path": data.test_path or beside}
+            data = self._data = data.model_copy(update=paths)
+        train, checksum = ranks.collect(lambda: ([], 0) if ranks.rank else _listed(data.path))[0]
+        test = ranks.collect(lambda: [] if ranks.rank else _listed(data.test_path)[0])[0] if data.test_path else train
+        numbers = self._number_classes(*([*{label for _, label in files}] for files in (train, test)))
+        self.fingerprint["names or sizes of the images"] = checksum
+        processor = self.preprocessor
+        return self._split(
+            LabelledImages(train, numbers, processor, data.augment), LabelledImages(test, numbers, processor, "none")
+        )
+
+
+def read_image(path: str) -> Any:
+    """Upright, in RGB, on white where it is transparent. Raises DataError."""
+    from PIL import Image, ImageOps
+
+    try:
+        with Image.open(path) as opened:
+            image = ImageOps.exif_transpose(opened)
+    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
+        raise DataError(f"{path} cannot be read as an image ({error}): remove or replace it") from None
+    if image.mode == "F":
+        raise DataError(f"{path} has real numbers as pixels, whose range is unknown: save it with 8 or 16 bits")
+    if image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
+        image = Image.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
+    if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    return image.convert("RGB")
+
+
+def _listed(path: str) -> tuple[list[tuple[str, str]], int]:
+    """The images with their labels, and a checksum of their names and sizes."""
+    from PIL import Image
+
+    endings = {ending for ending, kind in Image.registered_extensions().items() if kind in Image.OPEN}
+    endings -= {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}
+    files, checksum = [], 0
+    try:
+        for folder in sorted(folder for folder in Path(path).iterdir() if folder.is_dir()):
+            for file in sorted(folder.rglob("*")):
+                name = file.relative_to(path)
+                if file.suffix.lower() in endings and not any(
+                    part.startswith((".", "__MACOSX")) for part in name.parts
+                ):
+                    files.append((str(file), folder.name))
+                    checksum = crc32(repr((str(name), file.stat().st_size)).encode(), checksum)
+    except OSError as error:
+        raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
+    if not files:
+        raise DataError(f"{path} has no images in folders: it needs one for each class, as in {path}/cat/1.jpg")
+    return files, checksum
+
+
+def _random_box(width: int, height: int) -> tuple[float, float, float, float]:
+    area, aspect = random.uniform(*_AREAS) * width * height, exp(random.uniform(-log(_ASPECT), log(_ASPECT)))
+    across, down = min(sqrt(area * aspect), width), min(sqrt(area / aspect), height)
+    left, top = random.uniform(0, width - across), random.uniform(0, height - down)
+    return left, top, min(left + across, width), min(top + down, height)

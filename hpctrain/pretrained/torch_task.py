@@ -1,0 +1,214 @@
+"""`PretrainedTask`: what the tasks of pretrained models have in common: the model, LoRA, and the split of samples."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+from torch.nn.functional import cross_entropy
+from torch.utils.data import Subset
+
+from hpctrain.errors import DataError, ModelError, SettingsError
+from hpctrain.job.settings import Data, Model
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.pretrained.hub import check_installed, loading, model_folder
+from hpctrain.pretrained.placements import placements_of
+from hpctrain.pretrained.torch_weights import UnreadWeights, load_unread
+from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.train.task import Task
+
+_ATTENTION_DROPOUT = ("attn_pdrop", "attention_dropout", "attention_probs_dropout_prob")
+
+
+class PretrainedTask(Task):
+    """All ranks create it, and call `datasets`, together.
+
+    Attributes:
+        fingerprint, report: see `TrainingData`; `datasets` fills them.
+        replaced_config: the entries of the model's config that have other values in training.
+    """
+
+    auto_class = ""
+    peft_type: str | None = None
+    reads_images = False
+
+    def __init__(self, data: Data, model: Model, ranks: RankGroup) -> None:
+        """Raises EnvironmentProblem and ModelError."""
+        self._data, self._settings, self._ranks = data, model, ranks
+        self._name = f'model.pretrained "{model.pretrained}"'
+        ranks.each(lambda: check_installed(lora=bool(model.lora)))
+        self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images)
+        self.fingerprint: dict[str, int] = {}
+        self.report: list[str] = []
+        self.replaced_config: dict[str, Any] = {}
+        self.config = ranks.each(self._config)
+        ranks.each(lambda: self.preprocessor)
+
+    @cached_property
+    def preprocessor(self) -> Any:
+        """The tokenizer, or the image processor."""
+        import transformers
+
+        auto = transformers.AutoImageProcessor if self.reads_images else transformers.AutoTokenizer
+        with loading(f"the {'image processor' if self.reads_images else 'tokenizer'} of {self._name}"):
+            return auto.from_pretrained(self.folder, trust_remote_code=False)
+
+    def _config(self) -> Any:
+        import transformers
+
+        with loading(self._name):
+            config = transformers.AutoConfig.from_pretrained(self.folder, trust_remote_code=False)
+        if type(config) not in getattr(transformers, self.auto_class)._model_mapping:
+            raise ModelError(f"{self._name} is a {config.model_type}, which has no {self.auto_class}: check task.kind")
+        if getattr(config, "quantization_config", None):
+            raise ModelError(f"{self._name} is quantised: name a model with weights of 16 or 32 bits")
+        # torch's attention draws its own dropout, which would depend on the mesh.
+        changes: dict[str, Any] = {**dict.fromkeys(_ATTENTION_DROPOUT, 0.0), "use_cache": False}
+        if getattr(config, "activation_function", "") == "gelu_new":
+            changes["activation_function"] = "gelu_pytorch_tanh"  # the same function, in one operation instead of eight
+        for name in changes.keys() - self._settings.options:
+            if hasattr(config, name):
+                self.replaced_config[name] = getattr(config, name)
+                setattr(config, name, changes[name])
+        for name, value in self._settings.options.items():
+            if not hasattr(config, name):
+                raise SettingsError(f'model.options has "{name}", which is not in the config of {self._name}')
+            with loading(f"{self._name} with model.options.{name}"):
+                setattr(config, name, value)
+        return config
+
+    def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int]]:
+        """Their name, and report and fingerprint of `TrainingData`. After `datasets`."""
+        return self._data.path or self._data.source, (*self.report,), self.fingerprint
+
+    def model(self) -> torch.nn.Module:
+        """With all its weights."""
+        model = self.deferred_model()
+        materialize(model.parameters())
+        return model
+
+    def deferred_model(self) -> torch.nn.Module:
+        """The same, as `deferred_init` would return it."""
+        import transformers
+
+        with loading(self._name):
+            model, unread, new = load_unread(getattr(transformers, self.auto_class), self.config, self.folder)
+        self._check_new(model, new)
+        model.config.get_text_config().use_cache = False
+        placements = placements_of(model)
+        model = self._with_lora(model.train(), new) if self._settings.lora else model.train()
+        model.tensor_placements = lambda: placements
+        UnreadWeights(unread)
+        trainable: torch.nn.Module = model
+        return trainable
+
+    def _check_new(self, model: Any, new: set[str]) -> None:
+        """Only the head of a classifier may be new: other layers would silently start from random weights."""
+        base = f"{model.base_model_prefix}."
+        is_classifier = isinstance(self, Classifier)
+        if lost := sorted(
+            name for name in new if not is_classifier or (name.startswith(base) and "pooler" not in name)
+        ):
+            raise ModelError(
+                f"{self._name} has no fitting weights for {lost[0]} and {len(lost) - 1} others of a "
+                f"{type(model).__name__}: check task.kind and model.options"
+            )
+
+    def _with_lora(self, model: Any, new: set[str]) -> Any:
+        from peft import LoraConfig, get_peft_model
+        from transformers.pytorch_utils import Conv1D
+
+        lora = self._settings.lora
+        heads = [
+            name for name, layer in model.named_children() if layer is not model.base_model and [*layer.parameters()]
+        ]
+        trained = [*heads, *{name.rpartition(".")[0] for name in new if name.partition(".")[0] not in heads}]
+        trained = sorted(trained) if isinstance(self, Classifier) else []
+        layers = {
+            name: layer
+            for name, layer in model.named_modules()
+            if isinstance(layer, torch.nn.Linear | Conv1D | torch.nn.Conv2d | torch.nn.Embedding)
+            if not any(f"{name}.".startswith(f"{head}.") for head in (*heads, *trained))
+        }
+        targets = lora.get("targets", "all-linear")
+        if targets == "all-linear":
+            targets = [name for name, layer in layers.items() if isinstance(layer, torch.nn.Linear | Conv1D)]
+        for target in targets or ["all-linear"]:
+            if not any(f".{name}".endswith(f".{target}") for name in layers):
+                names = ", ".join(sorted({name.rpartition(".")[2] for name in layers}))
+                raise ModelError(f'model.lora.targets has "{target}", but the layers of {self._name} are {names}')
+        config = LoraConfig(
+            r=lora.get("r", 8),
+            lora_alpha=lora.get("alpha", lora.get("r", 8)),
+            lora_dropout=lora.get("dropout", 0.0),
+            target_modules=[name for name in layers if any(f".{name}".endswith(f".{target}") for target in targets)],
+            modules_to_save=trained or None,
+            fan_in_fan_out=any(isinstance(layer, Conv1D) for layer in layers.values()),
+            task_type=self.peft_type,
+        )
+        model.name_or_path = model.config.name_or_path = self._settings.pretrained  # the adapter names its base
+        with loading(f"model.lora for {self._name}"):
+            adapted = get_peft_model(model, config).train()
+        for layer in model.base_model.modules():
+            if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
+                layer.eval()  # an adapter does not hold their statistics
+        return adapted
+
+    def _split(self, train: Any, test: Any) -> tuple[Any, Any]:
+        """Hold out `data.test_fraction` of `train`, as `test` has them, unless there is a `data.test_path`."""
+        if not len(train) or not len(test):
+            path = self._data.test_path if len(train) else self._data.path
+            raise DataError(f"{path} has no samples{''.join(f'; {line}' for line in self.report)}")
+        if self._data.test_path:
+            return train, test
+        fraction = self._data.test_fraction
+        num_test = min(max(round(fraction * len(train)), int(fraction > 0)), len(train) - 1)
+        if not num_test:
+            return train, None
+        order: Any = np.random.default_rng(self._data.split_seed).permutation(len(train))
+        return Subset(train, np.sort(order[num_test:])), Subset(test, np.sort(order[:num_test]))
+
+
+class Classifier(PretrainedTask):
+    """Its batches are pairs of the model's arguments and the classes."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """The names of the classes, with which the model can be created without the data."""
+        return {"classes": [*self.config.id2label.values()]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """For the next call of `model`."""
+        names = state["classes"]
+        self.config.id2label, self.config.label2id = dict(enumerate(names)), {name: n for n, name in enumerate(names)}
+        self.config.problem_type = "single_label_classification"
+
+    def _number_classes(self, train: Sequence[str], test: Sequence[str]) -> dict[str, int]:
+        """The number of each label. A model that has these classes already keeps their order and its names."""
+        if unknown := sorted({*test} - {*train}):
+            raise DataError(f'{self._data.test_path} has the class "{unknown[0]}", but {self._data.path} has not')
+        if len(train) < 2:
+            raise DataError(f"{self._data.path} needs at least two classes, but has {', '.join(train) or 'no samples'}")
+        are_numbers = all(re.fullmatch(r"-?\d{1,18}", label) for label in train)
+        labels = names = sorted(train, key=int) if are_numbers else sorted(train)
+        known = [self.config.id2label[number] for number in sorted(self.config.id2label)]
+        if sorted(known) == sorted(train):
+            labels = names = known
+        elif labels == [*map(str, range(len(known)))] and known[0] != "LABEL_0":
+            names = known
+        self.load_state_dict({"classes": names})
+        self.fingerprint["classes"] = crc32(repr(labels).encode())
+        self.report.append(f"{len(names):,} classes: {', '.join(names[:10])}{', ...' * (len(names) > 10)}")
+        return {label: number for number, label in enumerate(labels)}
+
+    def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
+        """Cross-entropy."""
+        return cross_entropy(outputs["logits"], batch[1], reduction="none")
+
+    def metrics(self, outputs: Any, batch: Any) -> dict[str, torch.Tensor]:
+        """Accuracy."""
+        return {"accuracy": outputs["logits"].argmax(1) == batch[1]}

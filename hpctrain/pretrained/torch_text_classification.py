@@ -1,0 +1,78 @@
+"""The task `text_classification`: a class for each text."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.utils.rnn import pad_sequence
+
+from hpctrain.errors import DataError, ModelError
+from hpctrain.pretrained.records import Record
+from hpctrain.pretrained.token_cache import Corpus
+from hpctrain.pretrained.torch_task import Classifier
+from hpctrain.pretrained.torch_text_task import TextTask
+
+
+class LabelledTexts:
+    """Pairs of tokens and a class."""
+
+    def __init__(self, corpus: Corpus, numbers: Mapping[str, int]) -> None:
+        self._corpus, self._numbers = corpus, [numbers[label] for label in corpus.classes]
+
+    def __len__(self) -> int:
+        return len(self._corpus.arrays[1])
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+        tokens = torch.from_numpy(np.array(self._corpus.record(index), np.int64))
+        return tokens, self._numbers[self._corpus.arrays[2][index]]
+
+
+class TextClassification(TextTask, Classifier):
+    """Longer texts are cut at `data.max_tokens`."""
+
+    auto_class, peft_type = "AutoModelForSequenceClassification", "SEQ_CLS"
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """A model that generates text has no padding token, but needs it to find the last token of each text."""
+        super().load_state_dict(state)
+        tokenizer = self.preprocessor
+        if tokenizer.pad_token is None:
+            if tokenizer.eos_token is None:
+                raise ModelError(f"the tokenizer of {self._name} has neither a padding token nor one that ends a text")
+            tokenizer.pad_token = tokenizer.eos_token
+        self.config.get_text_config().pad_token_id = tokenizer.pad_token_id
+
+    def datasets(self) -> tuple[Any, Any]:
+        """All ranks."""
+        train, test = self._corpora(self.max_tokens)
+        numbers = self._number_classes(train.classes, test.classes)
+        if num_full := int((np.diff(train.arrays[1], prepend=0) == self.max_tokens).sum()):
+            self.report.append(f"{num_full:,} texts reach data.max_tokens={self.max_tokens}, where they are cut")
+        return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers))
+
+    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        text = self._data.text or "text"
+        target = self._data.target or next((name for name in ("label", "labels", "target") if name in first), "label")
+        texts, labels = [], []
+        for record in records:
+            fields = record.fields()
+            texts.append(record.text(record.field(fields, text, "data.text"), text))
+            label = record.field(fields, target, "data.target")
+            label = int(label) if isinstance(label, float) and label.is_integer() else label
+            if not isinstance(label, int | str) or not str(label).strip():
+                raise DataError(f'{record.place}: "{target}" is {label!r:.60}, but a class is a word or a whole number')
+            labels.append(record.text(str(label), target).strip())
+        tokens = self.preprocessor(texts, truncation=True, max_length=self.max_tokens)["input_ids"]
+        if not all(tokens):
+            raise DataError(f'{records[tokens.index([])].place}: "{text}" is empty: remove this record')
+        return tokens, labels
+
+    def collate(self, samples: list[Any]) -> Any:
+        """Padded on the right, to the longest text."""
+        texts, classes = zip(*samples, strict=True)
+        tokens = pad_sequence([*texts], batch_first=True, padding_value=self.preprocessor.pad_token_id)
+        mask = pad_sequence([torch.ones_like(text) for text in texts], batch_first=True)
+        return {"input_ids": tokens, "attention_mask": mask}, torch.tensor(classes)

@@ -1,0 +1,74 @@
+"""`TextTask`: a task whose corpus is tokenised into the cache."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import DataError, ModelError, SettingsError
+from hpctrain.pretrained.records import Record, blocks_of, corpus_files
+from hpctrain.pretrained.token_cache import Corpus, tokenised
+from hpctrain.pretrained.torch_task import PretrainedTask
+
+_DEFAULT_TOKENS = 1024
+
+
+class TextTask(PretrainedTask):
+    """Subclasses define `_encode`."""
+
+    @cached_property
+    def max_tokens(self) -> int:
+        """`data.max_tokens`, or its default. Raises SettingsError."""
+        most = getattr(self.config.get_text_config(), "max_position_embeddings", None) or 10**8
+        if self.config.model_type.endswith(("roberta", "camembert", "mpnet")):
+            most -= 2  # their positions begin after the number of the padding token
+        if self._data.max_tokens > most:
+            raise SettingsError(
+                f"data.max_tokens is {self._data.max_tokens:,}, but {self._name} takes at most {most:,}"
+            )
+        return self._data.max_tokens or min(most, _DEFAULT_TOKENS)
+
+    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        """See `Encode`. `first`: the fields of the first record of the corpus."""
+        raise NotImplementedError
+
+    def _corpora(self, *settings: Any, by_line: bool = True) -> tuple[Corpus, Corpus]:
+        """For training and for tests; the same one without `data.test_path`. `settings`: those of `_encode`."""
+        from huggingface_hub.constants import HF_HOME
+
+        data, ranks, tokenizer = self._data, self._ranks, self.preprocessor
+        self.fingerprint["values of data.max_tokens"] = ranks.each(lambda: self.max_tokens)
+        if not tokenizer.is_fast:
+            raise ModelError(f"{self._name} has a tokenizer without tokenizer.json, which is not supported")
+        tokenizer.backend_tokenizer.no_truncation()
+        rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()
+        key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
+        cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
+
+        def corpus(path: str) -> Corpus:
+            files = ranks.collect(lambda: [] if ranks.rank else corpus_files(data.source, path))[0]
+            first = ranks.collect(lambda: [] if ranks.rank else first_fields(files, path))[0]
+            blocks = blocks_of(data.source, files, by_line=by_line)
+            return tokenised(
+                files, blocks, lambda block: encode(block, first), key=[*key, *settings], cache=cache, ranks=ranks
+            )
+
+        def first_fields(files: Sequence[Path], path: str) -> list[str]:
+            if not (block := next(blocks_of(data.source, files, by_line=by_line), None)):
+                raise DataError(f"{path} is empty")
+            return [name for name, value in block[0].fields().items() if value is not None]
+
+        def encode(block: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+            records, labels = self._encode(block, first)
+            known = self.config.get_text_config().vocab_size
+            for record, tokens in zip(block, records, strict=True) if len(tokenizer) > known else ():
+                if any(not -known <= token < known for token in tokens):
+                    raise DataError(f"{record.place} has a token that is not among the {known:,} of {self._name}")
+            return records, labels
+
+        train = corpus(data.path)
+        self.fingerprint["tokens"] = train.checksum
+        return train, corpus(data.test_path) if data.test_path else train

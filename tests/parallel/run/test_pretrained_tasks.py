@@ -1,0 +1,177 @@
+"""Jobs with `task.kind` equal transformers' Trainer on every mesh, are continued on others, and are exported."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import torch
+from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
+
+from hpctrain.checkpoint.__main__ import main as checkpoint_command
+from hpctrain.errors import DataError, ModelError
+from hpctrain.run_dir.continued_job import load_continued
+from hpctrain.train import fit
+from hpctrain.train.run import run_job, run_of
+
+pytestmark = pytest.mark.slow
+
+TEXTS = texts(21)
+COMMON = ("run.curves=false", "run.progress=none", "run.log_every=1", "training.batch_size=8", "run.resume=auto")
+ADAMW = ("optimizer.name=adamw", "optimizer.lr=0.003", "optimizer.weight_decay=0", "optimizer.eps=1e-6")
+ALONE = ("parallel.shard=none", "parallel.tensor=1", "parallel.pipeline=1")
+MESHES = [(), ("parallel.shard=parameters",), ("parallel.tensor=2",), ("parallel.pipeline=2",)]
+
+# Trainer joins the MPI world that it finds, so it gets a process of its own.
+ORACLE = """
+import json, sys, torch, transformers as hf
+folder, texts = sys.argv[1], json.loads(sys.argv[2])
+tokenizer = hf.AutoTokenizer.from_pretrained(folder + "/model", pad_token="<pad>")
+rows = [tokenizer(text + " </s>") for text in texts]
+arguments = hf.TrainingArguments(
+    folder + "/trainer", per_device_train_batch_size=8, num_train_epochs=2, learning_rate=0.003, adam_epsilon=1e-6,
+    lr_scheduler_type="constant", max_grad_norm=1.0, logging_steps=1, save_strategy="no", use_cpu=True, report_to=[],
+    train_sampling_strategy="sequential",
+)
+model = hf.AutoModelForCausalLM.from_pretrained(folder + "/model", dtype=torch.float32)
+trainer = hf.Trainer(model, arguments, hf.DataCollatorForLanguageModeling(tokenizer, mlm=False), rows)
+trainer.train()
+model.save_pretrained(folder + "/expected")
+json.dump([line["loss"] for line in trainer.state.log_history[:-1]], open(folder + "/losses.json", "w"))
+"""
+
+
+def train(folder, name, *settings):
+    """Returns the trainer, and the loss of each step so far."""
+    world = fit.joined_world()
+    paths = (f"run.dir={folder / name}", f"model.pretrained={folder / 'model'}")
+    cache = [] if "task.kind=image_classification" in settings else [f"data.cache_dir={folder / 'cache'}"]
+    fitting = [setting for setting in settings if world.group.size % 2 == 0 or not re.match("parallel.*=2", setting)]
+    loaded = world.ranks.collect(lambda: load_continued(None, [*COMMON, *paths, *cache, *fitting], world.group.size))[0]
+    trainer = run_job(run_of(loaded.job, world), loaded)
+    world.comm.idle_barrier()
+    lines = map(json.loads, (folder / name / "metrics.jsonl").read_text().splitlines())
+    return trainer, [*{line["step"]: line["loss"] for line in lines if line["kind"] == "train"}.values()]
+
+
+def on_first(group, work):
+    if group.rank == 0:
+        work()
+    group.comm.idle_barrier()
+
+
+def export(folder, name, *options):
+    out = folder / f"{name}-exported{len(options)}"
+    assert checkpoint_command(["export", str(folder / name), str(out), "--format", "pretrained", *options]) == 0
+    return out
+
+
+def corpus(group, folder, kind, records, **options):
+    on_first(group, lambda: (save_model(folder / "model", kind, **options), write_jsonl(folder / "a.jsonl", records)))
+    return f"data.path={folder / 'a.jsonl'}", "data.test_fraction=0", *ADAMW
+
+
+@pytest.mark.parametrize(("kind", "tied"), [("gpt2", True), ("llama", False), ("llama", True)])
+def test_causal_lm_has_the_losses_of_trainer(group, folder, kind, tied):
+    from transformers import AutoModelForCausalLM
+
+    from hpctrain.launch.environment import without_launcher
+
+    data = corpus(group, folder, kind, [{"text": text} for text in TEXTS], tie_word_embeddings=tied)
+    command = [sys.executable, "-c", ORACLE, str(folder), json.dumps(TEXTS)]
+    on_first(group, lambda: subprocess.run(command, env=without_launcher(), check=True, stdout=subprocess.DEVNULL))
+    expected = json.loads((folder / "losses.json").read_text())
+    for number, mesh in enumerate(MESHES):
+        settings = ("task.kind=causal_lm", "data.shuffle=false", "training.max_steps=6", "training.clip_norm=1")
+        _, losses = train(folder, f"run{number}", *settings, *data, *mesh)
+        assert losses == pytest.approx(expected, abs=1e-5, rel=0), mesh
+        if group.rank == 0:
+            paths = export(folder, f"run{number}"), folder / "expected"
+            found, wanted = (AutoModelForCausalLM.from_pretrained(path).state_dict() for path in paths)
+            torch.testing.assert_close(found, wanted, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+def test_lora_with_dropout_is_continued_on_other_meshes_and_exported(group, folder, kind):
+    from peft import AutoPeftModelForCausalLM
+    from transformers import AutoModelForCausalLM
+
+    records = [{"prompt": f"{text} ", "completion": text[:2]} for text in TEXTS]
+    dropouts = dict.fromkeys(("resid_pdrop", "attn_pdrop"), 0.1) if kind == "gpt2" else {}
+    settings = (
+        "task.kind=causal_lm",
+        "model.lora={r=4,dropout=0.1}",
+        *corpus(group, folder, kind, records, **dropouts),
+    )
+    trainer, expected = train(folder, "whole", *settings, "training.max_steps=8")
+    for number, mesh in enumerate(MESHES):
+        _, losses = train(folder, "parts", *settings, f"training.max_steps={2 * number + 2}", *ALONE, *mesh)
+    assert losses == pytest.approx(expected, abs=1e-5, rel=0)
+    tokens = torch.arange(7, 19).view(2, 6)
+    wanted = trainer.engine.module.eval()(input_ids=tokens).logits
+    if group.rank == 0:
+        merged = AutoModelForCausalLM.from_pretrained(export(folder, "parts"))
+        adapted = AutoPeftModelForCausalLM.from_pretrained(export(folder, "parts", "--adapter"), dtype=torch.float32)
+        for model in (merged, adapted):
+            torch.testing.assert_close(model(tokens).logits, wanted, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(("kind", "lora"), [("bert", "{}"), ("bert", "{r=4}"), ("gpt2", "{r=4}")])
+def test_text_classification_is_the_same_on_every_mesh(group, folder, kind, lora):
+    from transformers import pipeline
+
+    records = [{"review": text, "stars": ["few", "some", "many"][len(text) % 3]} for text in TEXTS]
+    settings = ("task.kind=text_classification", "data.text=review", "data.target=stars", f"model.lora={lora}")
+    settings += (*corpus(group, folder, kind, records), "data.test_fraction=0.2", "training.max_steps=4")
+    trainer, expected = train(folder, "run", *settings)
+    for number, mesh in enumerate(MESHES[1:]):
+        assert train(folder, f"run{number}", *settings, *mesh)[1] == pytest.approx(expected, abs=1e-5, rel=0), mesh
+    tokens = torch.tensor([[1, *map(VOCABULARY.index, TEXTS[0].split())]])
+    wanted = trainer.engine.module.eval()(input_ids=tokens).logits.softmax(1)[0].tolist()
+    if group.rank == 0:
+        scores = pipeline("text-classification", str(export(folder, "run2")))(TEXTS[0], top_k=None)
+        found = {score["label"]: score["score"] for score in scores}
+        assert found == pytest.approx(dict(zip(["few", "many", "some"], wanted, strict=True)), abs=1e-4)
+
+
+@pytest.mark.parametrize(("kind", "lora"), [("vit", "{r=2}"), ("resnet", "{}")])
+def test_image_classification_learns_and_is_exported(group, folder, kind, lora):
+    from PIL import Image
+    from transformers import pipeline
+
+    def write():
+        save_model(folder / "model", kind)
+        for number in range(30):
+            path = folder / "images" / ["dark", "light"][number % 2] / f"{number}.{['png', 'JPG'][number % 3 == 0]}"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            pixels = np.random.default_rng(number).integers(0, 60, (20 + number, 50 - number, 3)) + number % 2 * 190
+            Image.fromarray(pixels.astype(np.uint8)).convert(["L", "RGB", "P"][number % 3]).save(path)
+
+    on_first(group, write)
+    settings = ("task.kind=image_classification", f"data.path={folder / 'images'}", f"model.lora={lora}", *ADAMW)
+    _, expected = train(folder, "run", *settings, "training.epochs=12")
+    assert json.loads((folder / "run" / "summary.json").read_text())["final"]["test_accuracy"] == 1
+    for number, mesh in enumerate(MESHES[2:] if kind == "vit" else ()):
+        losses = train(folder, f"run{number}", *settings, "training.max_steps=3", *mesh)[1]
+        assert losses == pytest.approx(expected[:3], abs=1e-5, rel=0)
+    if group.rank == 0:
+        classify = pipeline("image-classification", str(export(folder, "run")))
+        assert classify(str(folder / "images" / "light" / "1.png"))[0]["label"] == "light"
+
+
+def test_all_ranks_refuse_bad_input_together(group, folder):
+    records = [{"text": text} for text in texts(700)]
+    settings = ("task.kind=causal_lm", *corpus(group, folder, "gpt2", records))
+    train(folder, "run", *settings, "training.max_steps=1")
+    on_first(group, lambda: write_jsonl(folder / "a.jsonl", records[::-1]))
+    with pytest.raises(DataError, match="the training data have changed: tokens differ"):
+        train(folder, "run", *settings, "training.max_steps=3")
+    on_first(group, lambda: write_jsonl(folder / "a.jsonl", [*records[:300], {"txt": "w1"}, *records]))
+    with pytest.raises(DataError, match=r'a\.jsonl, line 301 has no field "text" \(it has txt\)'):
+        train(folder, "other", *settings)
+    with pytest.raises(ModelError, match=r'model\.pretrained "\./no/such/model" is no folder'):
+        train(folder, "other", *settings, "model.pretrained=./no/such/model")
