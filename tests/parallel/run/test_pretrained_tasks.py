@@ -38,7 +38,9 @@ arguments = hf.TrainingArguments(
     train_sampling_strategy="sequential",
 )
 model = hf.AutoModelForCausalLM.from_pretrained(folder + "/model", dtype=torch.float32)
-trainer = hf.Trainer(model, arguments, hf.DataCollatorForLanguageModeling(tokenizer, mlm=False), rows)
+for row in rows:  # Trainer may count the first token, which nothing predicts, in the divisor of its mean
+    row["labels"] = [-100, *row["input_ids"][1:]]
+trainer = hf.Trainer(model, arguments, hf.DataCollatorForSeq2Seq(tokenizer), rows)
 trainer.train()
 model.save_pretrained(folder + "/expected")
 json.dump([line["loss"] for line in trainer.state.log_history[:-1]], open(folder + "/losses.json", "w"))
@@ -55,7 +57,7 @@ def train(folder, name, *settings):
     trainer = run_job(run_of(loaded.job, world), loaded)
     world.comm.idle_barrier()
     lines = map(json.loads, (folder / name / "metrics.jsonl").read_text().splitlines())
-    return trainer, [*{line["step"]: line["loss"] for line in lines if line["kind"] == "train"}.values()]
+    return trainer, [*{line["step"]: line["loss"] for line in lines if "loss" in line}.values()]
 
 
 def on_first(group, work):

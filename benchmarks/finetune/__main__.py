@@ -1,0 +1,70 @@
+"""How long does a step of tuning a pretrained language model take, and how much memory does it need?
+
+distilgpt2 (82 M weights) in float32, one thread a rank, with AdamW and clipping, on the same packed batches of Python's
+standard library. hpctrain runs a job with task.kind=causal_lm and its default strategy. The other is the Trainer of
+transformers with DistributedDataParallel over Gloo, at its best: fused AdamW, gradients as views of the buckets, no
+search for unused parameters, no broadcast of buffers. It also gets the two changes that the job makes to the model: no
+dropout inside attention, and GELU as one operation. trainer_default has none of these settings and changes.
+
+Time is that of one step on the slowest rank, after two that are not counted. Memory is the peak of each rank's
+proportional memory (Pss, without mapped files) in one more step, summed over the ranks. Contenders take turns, launch
+by launch. Their dropout differs, so their losses only have to agree to 5%: the run fails otherwise.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.harness.arguments import parser, positive, some_of
+from benchmarks.harness.launch import finish, start, tuned
+from benchmarks.harness.measure import in_turns
+from benchmarks.harness.result import Report, publish
+from benchmarks.harness.samples import Sample
+
+OTHERS = ("trainer", "trainer_default")
+COMPARISONS = {f"times {name}": {"hpctrain": [name]} for name in OTHERS}
+LONGEST_SECONDS = 1800.0  # of one launch: what takes longer hangs
+
+
+def main() -> None:
+    """Publish the times, and then the memory of the same launches."""
+    made = parser(__doc__, repeats=3)
+    made.add_argument("--model", default="distilbert/distilgpt2", help="a GPT-2, by its name on the hub or its folder")
+    made.add_argument("--ranks", type=positive, default=2)
+    made.add_argument("--batch", type=positive, default=4, help="samples of a rank in a step")
+    made.add_argument("--tokens", type=positive, default=128, help="in a sample")
+    made.add_argument("--steps", type=positive, default=3, help="that are timed in a launch")
+    made.add_argument("--others", type=some_of(OTHERS), default="trainer", help="comma-separated")
+    asked = made.parse_args()
+    memory: list[Sample] = []
+    report = Report("finetune", (__doc__ or "").strip(), "ms", COMPARISONS, ("hpctrain", *OTHERS))
+    publish(measure(asked, memory), report, asked)
+    publish(memory, replace(report, unit="MiB", variant="memory"), asked)
+
+
+def measure(asked: argparse.Namespace, memory: list[Sample]) -> Iterator[Sample]:
+    """The samples of time; appends those of memory. hpctrain is first: it leaves its batches for the others."""
+    case = {"ranks": asked.ranks, "batch": asked.batch, "tokens": asked.tokens}
+    environment = tuned(asked.ranks) | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    losses = []
+    with tempfile.TemporaryDirectory() as folder:
+        for repeat, name in in_turns(["hpctrain", *asked.others], asked.repeats):
+            command = [str(Path(__file__).with_name("rank.py")), name, folder]
+            command += [f"--{key}={getattr(asked, key)}" for key in ("model", "batch", "tokens", "steps")]
+            finish(start(command, asked.ranks, environment), LONGEST_SECONDS)
+            found = json.loads(Path(folder, "measured.json").read_text())
+            losses.append(found["loss"])
+            if not math.isclose(losses[0], losses[-1], rel_tol=0.05):
+                raise SystemExit(f"{name} has the mean loss {losses[-1]:.4f}, and hpctrain {losses[0]:.4f}")
+            memory.append(Sample(case, name, repeat, found["bytes"]))
+            yield Sample(case, name, repeat, found["seconds"])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,120 @@
+"""Corpora as people save them give the same records, and the cache the same entry on any number of ranks."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from hpctrain.errors import DataError
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.pretrained.records import blocks_of
+from hpctrain.pretrained.token_cache import tokenised
+
+RECORDS = [{"text": "één\u2028", "label": "a"}, {"text": 'two, "2"', "label": "b"}]
+LINES = "".join(json.dumps(record, ensure_ascii=False) + "\n" for record in RECORDS)
+ALONE = RankGroup(0, 1, lambda value: [value])
+
+
+def read(source, path, content):
+    path.write_bytes(content)
+    return [record.fields() for block in blocks_of(source, [path], by_line=True) for record in block]
+
+
+@pytest.mark.parametrize(
+    ("source", "content"),
+    [
+        ("jsonl", LINES.strip().encode()),
+        ("jsonl", LINES.replace("\n", "\r\n \r\n").encode("utf-8-sig")),
+        ("jsonl", LINES.encode("utf-16")),
+        ("jsonl", gzip.compress(LINES.encode("utf-8-sig"))),
+        ("jsonl", json.dumps(RECORDS).encode()),
+        ("jsonl", json.dumps(RECORDS, indent=1).encode()),
+        ("jsonl", "\n".join(json.dumps(record, indent=1) for record in RECORDS).encode()),
+        ("csv", 'text;label\r\néén\u2028;a\r\n\r\n"two, ""2""";b\r\n'.encode("utf-8-sig")),
+    ],
+    ids=range(8),
+)
+def test_forms_of_a_file(tmp_path, source, content):
+    assert read(source, tmp_path / "a", content) == RECORDS
+
+
+def test_parquet(tmp_path):
+    import pyarrow.parquet
+
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(RECORDS), tmp_path / "a")
+    assert read("parquet", tmp_path / "b", (tmp_path / "a").read_bytes()) == RECORDS
+    with pytest.raises(DataError, match="b cannot be read"):
+        read("parquet", tmp_path / "b", LINES.encode())
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (f'{LINES}\n{{"text": '.encode(), "a, line 4 is not JSON"),
+        (f"{LINES}3".encode(), "a, line 3 is 3, but must be an object"),
+        (LINES.encode() + b'{"text": "\xe9"}', "a, line 3 is not UTF-8"),
+        (json.dumps(RECORDS)[:-1].encode(), "it may be cut off"),
+        (gzip.compress(LINES.encode())[:-9], "a cannot be read: Compressed file ended"),
+    ],
+    ids=range(5),
+)
+def test_damaged_files(tmp_path, content, message):
+    with pytest.raises(DataError, match=message):
+        read("jsonl", tmp_path / "a", content)
+
+
+def entry(file, cache, ranks=ALONE, key="", before=lambda: None):
+    def encode(block):
+        before()
+        numbers = [int(record.content["text"]) for record in block]
+        return [[number] * (number % 3) for number in numbers], [f"{number % 2}" for number in numbers]
+
+    return tokenised([file], blocks_of("text", [file], by_line=True), encode, key=key, cache=cache, ranks=ranks)
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "a.txt").write_text("\n".join(map(str, range(1100))))
+    return tmp_path / "a.txt"
+
+
+def test_the_cache_does_not_depend_on_the_ranks(tmp_path, file):
+    barrier, values = threading.Barrier(3, timeout=60), [None] * 3
+
+    def on_rank(rank):
+        def gather(value):
+            values[rank] = value
+            barrier.wait()
+            found = [*values]
+            barrier.wait()
+            return found
+
+        return entry(file, tmp_path / "three", RankGroup(rank, 3, gather))
+
+    with ThreadPoolExecutor(3) as pool:
+        corpus, *_ = pool.map(on_rank, range(3))
+    assert [corpus.record(n).tolist() for n in range(1100)] == [[n] * (n % 3) for n in range(1100)]
+    assert (corpus.classes, corpus.arrays[2].tolist()) == (["0", "1"], [0, 1] * 550)
+    assert entry(file, tmp_path / "one").checksum == corpus.checksum
+    assert os.listdir(tmp_path / "one") == os.listdir(tmp_path / "three")
+
+
+def test_an_entry_is_made_once_for_its_content_and_key(tmp_path, file):
+    cache, calls = tmp_path / "cache", []
+    (cache / "partial-of-a-killed-job").mkdir(parents=True)
+    os.utime(cache / "partial-of-a-killed-job", (0, 0))
+    first = entry(file, cache, before=lambda: entry(file, cache))  # another job is faster
+    (folder,) = cache.iterdir()
+    assert entry(file, cache, before=lambda: calls.append(1)).checksum == first.checksum
+    assert not calls
+    (folder / "tokens.int32").unlink()
+    assert entry(file, cache).record(5).tolist() == [5, 5]
+    entry(file, cache, key="another tokenizer")
+    file.write_text(file.read_text().replace("77", "88"))
+    assert entry(file, cache).checksum != first.checksum
+    assert len([*cache.iterdir()]) == 3

@@ -1,0 +1,181 @@
+"""The tasks of pretrained models in one process: their samples, weights and losses equal those of transformers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from support.tiny_pretrained import TEMPLATE, VOCABULARY, save_model, texts, write_jsonl
+
+from hpctrain import load_job
+from hpctrain.errors import DataError, InputError, SettingsError
+from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.train.tasks.find_task import create_task
+
+MARKING = TEMPLATE.replace("> {{", "> {{ 'w9' if loop.last and m.role != 'user' }} {{").replace(" <end>", "<end>")
+CHAT = [{"role": ["user", "assistant"][number % 2], "content": f"w{number}"} for number in range(4)]
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("models")
+    return {kind: save_model(folder / kind, kind) for kind in ("gpt2", "llama", "bert", "vit")}
+
+
+@pytest.fixture
+def task_of(models, tmp_path):
+    def create(model, records, *settings, kind="causal_lm"):
+        data = f"data.path={write_jsonl(tmp_path / 'a.jsonl', records)}", f"data.cache_dir={tmp_path / 'cache'}"
+        given = (f"task.kind={kind}", f"model.pretrained={models.get(model, model)}", "data.test_fraction=0")
+        return create_task(load_job(None, [*given, *data, *settings]))
+
+    return create
+
+
+def shown(task):
+    """Each sample; tokens that are not predicted are in brackets."""
+    rows = [row.tolist() for row in task.datasets()[0]]
+    return [" ".join(VOCABULARY[token] if token >= 0 else f"({VOCABULARY[~token]})" for token in row) for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("records", "settings", "expected"),
+    [
+        ([{"text": "w1 w2"}, {"text": "w3"}], (), ["<s> w1 w2 </s>", "<s> w3 </s>"]),
+        ([{"a": "w1 w2"}, {"a": "w3"}], ("data.text=a", "data.max_tokens=3"), ["<s> w1 w2", "<s> w3 </s>"]),
+        (
+            [{"text": "w1 w2"}, {"text": "w3"}],
+            ("data.packing=true", "data.max_tokens=5"),
+            ["<s> w1 w2 </s> <s>", "w3 </s>"],
+        ),
+        (
+            [{"prompt": "w1 ", "completion": "w2"}, {"prompt": "w1 w2 w3 w4 ", "completion": "w5"}],
+            ("data.max_tokens=4",),
+            ["(<s>) (w1) w2 </s>"],
+        ),
+        (
+            [{"messages": CHAT}],
+            (),
+            ["(<user>) (w0) (<end>) (<assistant>) w1 <end> (<user>) (w2) (<end>) (<assistant>) w3 <end>"],
+        ),
+        (  # a template that marks its last message
+            [{"messages": CHAT}],
+            (f"data.chat_template={json.dumps(MARKING)}",),
+            ["(<user>) (w0) (<end>) (<assistant>) w1 <end> (<user>) (w2) (<end>) (<assistant>) w9 w3 <end>"],
+        ),
+    ],
+)
+def test_samples_of_a_language_model(task_of, records, settings, expected):
+    assert shown(task_of("llama", records, *settings)) == expected
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+def test_weights_are_read_on_request_and_give_the_loss_of_transformers(task_of, models, kind):
+    from transformers import AutoModelForCausalLM
+
+    task = task_of(kind, [{"prompt": f"{text} ", "completion": text} for text in texts(5)])
+    model = task.deferred_model()
+    large = [weights for weights in model.parameters() if weights.numel() > 2**14]
+    materialize(large[:1])
+    assert [weights.is_meta for weights in large] == [False] + [True] * (len(large) - 1)
+    materialize(model.parameters())
+    reference = AutoModelForCausalLM.from_pretrained(models[kind], dtype=torch.float32)
+    torch.testing.assert_close(model.state_dict(), reference.state_dict(), atol=0, rtol=0)
+
+    rows = [*task.datasets()[0]]
+    batch = task.collate(rows)
+    loss = task.loss(model(**task.inputs(batch)), batch).sum() / task.weights(batch).sum()
+    padded = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_value=-1)
+    expected = reference(padded.where(padded >= 0, ~padded), labels=padded.where(padded >= 0, -100)).loss
+    found, wanted = (torch.autograd.grad(x, [*of.parameters()]) for x, of in ((loss, model), (expected, reference)))
+    torch.testing.assert_close((loss, found), (expected, wanted))
+
+
+def test_classes_of_texts_and_what_lora_trains(task_of):
+    records = [{"text": "w1 w2 w3", "label": 10}, {"text": "w4", "label": 9.0}]
+    task = task_of("bert", records, 'model.lora={r=2,targets=["query"]}', kind="text_classification")
+    inputs, classes = task.collate([*task.datasets()[0]])
+    assert (classes.tolist(), inputs["attention_mask"].sum(1).tolist()) == ([1, 0], [4, 2])
+    model = task.model()
+    trained = {name.split(".")[-4] for name, weights in model.named_parameters() if weights.requires_grad}
+    assert (trained, model.config.id2label) == ({"query", "dense", "classifier"}, {0: "9", 1: "10"})
+
+
+def test_images_of_any_mode_are_upright_rgb(models, tmp_path):
+    from PIL import Image
+
+    upright = Image.fromarray(np.repeat(np.arange(0, 240, 8, dtype=np.uint8)[:, None], 20, 1))
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    for mode in ("L", "P", "RGBA"):
+        upright.convert(mode).save(tmp_path / "a" / f"{mode}.png")
+    Image.fromarray(np.asarray(upright).astype(np.uint16) * 257).save(tmp_path / "b" / "deep.png")
+    upright.transpose(Image.Transpose.ROTATE_90).save(tmp_path / "b" / "turned.PNG", exif=exif)
+    (tmp_path / "b" / "z.jpg").write_text("no image")
+    settings = ["task.kind=image_classification", f"model.pretrained={models['vit']}", f"data.path={tmp_path}"]
+    task = create_task(load_job(None, [*settings, "data.augment=none", "data.test_fraction=0"]))
+    images, _ = task.datasets()
+    expected = task.preprocessor(upright.convert("RGB"), return_tensors="pt")["pixel_values"][0]
+    for number in range(5):
+        torch.testing.assert_close(images[number], ({"pixel_values": expected}, int(number > 2)))
+    assert task.model().classifier.out_features == 2
+    with pytest.raises(DataError, match=r"z\.jpg cannot be read as an image"):
+        images[5]
+
+
+@pytest.mark.parametrize(
+    ("model", "records", "settings", "message"),
+    [
+        ("gpt2", [{"text": "w1"}, {"body": "w1"}], (), r'a\.jsonl, line 2 has no field "text" \(it has body\)'),
+        ("gpt2", [{"text": 3}], (), 'line 1: "text" is 3, but must be a text'),
+        ("gpt2", [], (), r"a\.jsonl is empty"),
+        ("gpt2", [{"messages": CHAT}], (), "the tokenizer has no chat template"),
+        ("llama", [{"messages": CHAT[:1]}], (), 'line 1 has no message with the role "assistant"'),
+        ("gpt2", [{"text": "w1"}], ("data.max_tokens=33",), "takes at most 32"),
+        ("gpt2", [{"text": "w1"}], ('model.lora={targets=["q_proj"]}',), "are c_attn, c_fc, c_proj"),
+        ("gpt2", [{"text": "w1"}], ("model.options.n_layer=3",), r"no fitting weights for transformer\.h\.2"),
+        ("gpt2", [{"text": "w1"}], ("model.options.layers=3",), "not in the config"),
+        ("bert", [{"text": "w1"}], (), "sees the tokens that causal_lm is to predict"),
+        ("vit", [{"text": "w1"}], (), "has no tokenizer"),
+        ("./a/b/c", [{"text": "w1"}], (), r'"\./a/b/c" is no folder'),
+    ],
+)
+def test_refusals(task_of, model, records, settings, message):
+    def start():
+        task = task_of(model, records, *settings)
+        return task.datasets(), task.model()
+
+    with pytest.raises(InputError, match=message):
+        start()
+
+
+def test_neither_pickles_nor_code_of_a_model_are_loaded(task_of, models, tmp_path):
+    folder = shutil.copytree(models["gpt2"], tmp_path / "model")
+    (folder / "config.json").write_text(json.dumps({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}))
+    with pytest.raises(InputError, match="needs its own code, which is not run"):
+        task_of(folder, [])
+    (folder / "model.safetensors").rename(folder / "pytorch_model.bin")
+    with pytest.raises(InputError, match=r"pickled weights \(\.bin\) are not read"):
+        task_of(folder, [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ("model.pretrained=a", "model.pretrained only works with task.kind="),
+        ("task.kind=causal_lm data.source=stdlib", "model.pretrained is not set"),
+        ("task.kind=causal_lm model.pretrained=a", "data.path is not set"),
+        ("task.kind=image_classification model.pretrained=a data.source=stdlib", "reads images"),
+        ("task.kind=causal_lm model.pretrained=a data.source=stdlib model.lora.rank=3", 'no entry "rank"'),
+        ("task.kind=causal_lm model.pretrained=a data.source=stdlib model.lora.r=0", "must be a whole number"),
+        ("task.kind=causal_lm model.pretrained=a data.source=stdlib data.context=9", "data.context has no effect"),
+    ],
+)
+def test_wrong_settings(settings, message):
+    with pytest.raises(SettingsError, match=message):
+        load_job(None, settings.split())
