@@ -119,6 +119,16 @@ RULES: tuple[Rule, ...] = (
         lambda job: job.training.checkpoint_activations and job.model.engine != "torch",
         "activation checkpointing needs torch: use model.engine=torch",
     ),
+    Rule(
+        ("training.compile", "model.engine"),
+        lambda job: job.training.compile and job.model.engine != "torch",
+        "only torch has a compiler: use model.engine=torch",
+    ),
+    Rule(
+        ("training.compile", "training.reproducible"),
+        lambda job: job.training.compile and job.training.reproducible,
+        "the rounding of compiled code depends on the shapes that a rank has seen: omit one of them",
+    ),
 )
 
 _OF_LOOPS = ("training.precision", "model.engine")

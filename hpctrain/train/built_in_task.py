@@ -88,6 +88,10 @@ class BuiltInTask:
         check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
 
         # The engine, which computes its passes and the loss.
+        if job.training.compile:
+            from hpctrain.train.engines.torch_compile import compile_in_place
+
+            ranks.each(lambda: compile_in_place([*stage.chunks.values()]))
         engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(plan.num_passes, plan.splits_backward))
 

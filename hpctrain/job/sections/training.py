@@ -79,6 +79,7 @@ class Training(Section):
     checkpoint_activations: bool = Field(
         False, description="torch: store only the inputs of each block, and recompute the rest in the backward pass"
     )
+    compile: bool = Field(False, description="torch: compile the model with torch.compile; the first steps are slow")
     reproducible: bool = Field(
         False,
         description="bitwise identical results at any world size: the batch is cut into training.micro_batches "

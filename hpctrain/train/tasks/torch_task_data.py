@@ -155,4 +155,7 @@ class TaskData:
         if not train:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
         summary = f"{type(found[0]).__name__}: {train.amount} training and {test.amount if test else 0} test samples"
+        if (described := getattr(task, "describe_data", None)) is not None:  # the tasks of task.kind
+            name, report, fingerprint = described()
+            return cls(task, train, test or None, f"{name}:{summary.partition(':')[2]}", report, {}, fingerprint)
         return cls(task, train, test or None, summary)

@@ -22,6 +22,7 @@ from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
 from hpctrain.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.forecast.workload import Workload
@@ -44,7 +45,7 @@ class UserTask:
         """`task`: default: that of `task.factory`."""
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._device = self._ranks.each(lambda: run.device)
-        self._task = self._ranks.each(lambda: task or seeded(run.seed, partial(create_task, job.task)))
+        self._task = self._ranks.each(lambda: task or seeded(run.seed, partial(create_task, job, self._ranks)))
         self._ranks.each(lambda: check_methods(self._task, job))
 
     def open_data(self, job: Job, mesh: Mesh) -> TaskData:
@@ -90,6 +91,8 @@ class UserTask:
             example_inputs=(inputs,) if is_tensor(inputs) else inputs,
             warn=run.note,
         )
+        if job.training.compile:
+            ranks.each(lambda: compile_in_place([module]))
         plan = synchronizer.plan
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         total_steps = job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
