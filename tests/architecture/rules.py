@@ -100,6 +100,7 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several
+    *("launch.user_script", "study.runs.options"),  # load the part of one that a command line gives
     *(f"study.runs.{name}" for name in ("finished", "launch", "slurm_jobs", "study_plan", "target")),  # run several
 }
 OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may have too

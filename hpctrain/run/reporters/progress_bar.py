@@ -82,7 +82,7 @@ class ProgressBar(Console):
         line.add_row(
             f"epoch {record.epoch + 1}/{epochs}" if epochs else one_line(self._info.name),
             Bar(total=total or epochs or None, completed=record.step if total else record.epoch),
-            f"{record.step:,}/{total:,}  {formatting.duration(left)} left" if total else f"{record.step:,} steps",
+            f"{record.step:,}/{total:,}  {formatting.duration(left)} left" if total else f"step {record.step:,}",
         )
         state = Text(
             encodable(one_line(self._window.summary()), self._stream), style="cyan", no_wrap=True, overflow="ellipsis"
