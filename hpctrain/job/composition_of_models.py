@@ -110,6 +110,11 @@ RULES_OF_MODELS = (
         "ranks only exchange the borders of your model's images in its first pass: use checkpoint_activations=false",
     ),
     Rule(
+        ("parallel.domain", "training.compile", "model.factory"),
+        lambda job: _splits_samples(job) and job.training.compile and job.has_own_model,
+        "ranks follow each operation of your model, which compiled code hides: use training.compile=false",
+    ),
+    Rule(
         ("parallel.domain", "parallel.pipeline", "model.kind"),
         lambda job: _splits_samples(job) and _has_stages(job) and job.model.kind == "cnn" and not job.has_own_model,
         "after the convolutions of a cnn ranks compute different samples, which pipeline stages do not "

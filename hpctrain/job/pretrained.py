@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -38,10 +38,20 @@ _LORA = {
 }
 
 
-def source_of(kind: str, path: str) -> str:
-    """The default of `data.source`, by the endings of the file."""
-    sources, endings = _SOURCES.get(kind, ("jsonl",)), Path(path.lower()).suffixes
-    return next((source for source in sources if {*ENDINGS.get(source, ())} & {*endings}), sources[0])
+def defaults_of_kind(value_of: Callable[[str], Any]) -> dict[str, Any]:
+    """The defaults that `task.kind` changes: the usual ones are for small new models, and would ruin a trained one.
+
+    `value_of` gives a setting by its name, before validation.
+    """
+    if not (sources := _SOURCES.get(str(value_of("task.kind")))):
+        return {}
+    endings = {*Path(str(value_of("data.path")).lower()).suffixes}
+    return {
+        "data.source": next((source for source in sources if endings & {*ENDINGS.get(source, ())}), sources[0]),
+        "optimizer.name": "adamw",
+        "optimizer.lr": 5e-4 if value_of("model.lora") else 5e-5,
+        **({} if value_of("training.batch_per_rank") else {"training.batch_size": 8}),
+    }
 
 
 def check_pretrained(job: Job) -> Iterator[Problem]:

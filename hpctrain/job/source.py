@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
-from hpctrain.job.pretrained import source_of
+from hpctrain.job.pretrained import defaults_of_kind
 from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
 Tables = dict[str, Any]
@@ -74,8 +74,10 @@ class JobSource:
             # The scaling of the default data set does not apply to other data.
             kept = {*self._overrides, *self.inherited}
             self.tables["data"] = {key: value for key, value in data.items() if f"data.{key}" in kept}
-        if isinstance(kind := self.value("task.kind"), str) and kind and "source" not in self._table("data"):
-            self.tables["data"] = {**self._table("data"), "source": source_of(kind, str(self.value("data.path")))}
+        for name, value in defaults_of_kind(self.value).items():
+            section, _, key = name.partition(".")
+            if isinstance(table := self.tables.setdefault(section, {}), dict):
+                table.setdefault(key, value)
         self._leave_out_replaced()
         self.given &= set(_names(self.tables))
 

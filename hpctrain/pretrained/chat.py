@@ -50,10 +50,16 @@ def render_chat(tokenizer: Any, record: Record, chat: list[Any], tools: Any = No
     return text, spans
 
 
+def role_of(message: dict[str, Any]) -> Any:
+    """By the names that chat templates use."""
+    role = message.get("role") or message.get("from")
+    return _ROLES.get(role, role) if isinstance(role, str) else role
+
+
 def _message(record: Record, message: Any) -> dict[str, Any]:
     given = {key: value for key, value in message.items() if value is not None} if isinstance(message, dict) else {}
-    role = given.get("role", given.get("from"))
+    role = role_of(given)
     content = given.get("content", given.get("value", "" if "tool_calls" in given else None))
     if not isinstance(role, str) or not isinstance(content, str):
         raise DataError(f'{record.place}: a message needs the texts "role" and "content", but one is {message!r:.80}')
-    return {**given, "role": _ROLES.get(role, role), "content": content}
+    return {**given, "role": role, "content": content}

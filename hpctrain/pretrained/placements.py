@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
+from hpctrain.errors import ModelError
 from hpctrain.parallel.tensor.placements import column, divided, row
 
 _WITHOUT_PLAN = (
@@ -34,3 +35,10 @@ def placements_of(model: Any) -> Mapping[str, Any]:
         if all(any(fnmatchcase(name, pattern) for name in names) for pattern in placements):
             return placements
     return {}
+
+
+def known_placements(placements: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """The same. Raises ModelError if there are none."""
+    if not placements:
+        raise ModelError(f"parallel.tensor: {name} has no tp_plan for its layers: use parallel.shard or pipeline")
+    return placements

@@ -11,7 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.errors import ModelError
-from hpctrain.pretrained.chat import Spans, render_chat
+from hpctrain.pretrained.chat import Spans, render_chat, role_of
 from hpctrain.pretrained.records import Record
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_text_task import TextTask
@@ -97,7 +97,8 @@ class CausalLM(TextTask):
             added = [] if answer is None else answer if isinstance(answer, list) else [{"from": "gpt", "value": answer}]
             tools = fields.get("tools") if isinstance(fields.get("tools"), list) else None
             text, spans = render_chat(tokenizer, record, [*value, *added], tools)
-            spans = spans[-len(added) :]  # all of them, if none was added
+            if added:  # only the answers among these are learned
+                spans = spans[sum(role_of(message) == "assistant" for message in value) :]
         elif answer is None:
             text = record.text(value, name)
         else:
@@ -105,12 +106,12 @@ class CausalLM(TextTask):
             spans = [(len(prompt), len(text))]
         is_piece = self._data.source in ("text", "stdlib")
         begins, ends = (not isinstance(value, list) and (not is_piece or fields.get(key, True)) for key in _EDGES)
-        encoded = tokenizer(text, add_special_tokens=begins, return_offsets_mapping=bool(spans), verbose=False)
+        encoded = tokenizer(text, add_special_tokens=begins, return_offsets_mapping=spans is not None, verbose=False)
         tokens, end = np.array(encoded["input_ids"], np.int32), tokenizer.eos_token_id
         if len(tokens) and tokens[-1] == end and not text.endswith(tokenizer.eos_token):
             tokens = tokens[:-1]  # the tokenizer has added it
         has_end = len(tokens) > 0 and tokens[-1] == end
-        if spans:
+        if spans is not None:
             first, last = np.array(encoded["offset_mapping"], np.int64).reshape(-1, 2)[: len(tokens)].T
             is_predicted = np.any([(last > start) & (first < stop) for start, stop in spans], axis=0)
             tokens = np.where(is_predicted, tokens, ~tokens)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 from zlib import crc32
 
@@ -17,7 +17,7 @@ from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import check_installed, loading, model_folder
-from hpctrain.pretrained.placements import placements_of
+from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.torch_weights import UnreadWeights, load_unread
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.train.task import Task
@@ -102,7 +102,7 @@ class PretrainedTask(Task):
         model.config.get_text_config().use_cache = False
         placements = placements_of(model)
         model = self._with_lora(model.train(), new) if self._settings.lora else model.train()
-        model.tensor_placements = lambda: placements
+        model.tensor_placements = partial(known_placements, placements, self._name)
         UnreadWeights(unread)
         trainable: torch.nn.Module = model
         return trainable

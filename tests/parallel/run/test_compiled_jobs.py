@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -26,8 +27,14 @@ class Line(hpctrain.Task):
         return (outputs[:, 0] - batch[1]).square()
 
 
-@pytest.mark.parametrize("mesh", ["parallel.shard=none", "parallel.shard=parameters", "parallel.pipeline=2"])
-@pytest.mark.parametrize("model", ["task.factory=a:Line", "model.kind=mlp"])
+@pytest.mark.parametrize(
+    ("model", "mesh"),
+    [
+        *product(["task.factory=a:Line", "model.kind=mlp"], ["shard=none", "shard=parameters", "pipeline=2"]),
+        ("model.kind=mlp", "tensor=2"),
+        ("model.kind=cnn", "domain=2"),
+    ],
+)
 def test_results_are_those_without_compiling(group, folder, monkeypatch, model, mesh):
     graphs = []
 
@@ -38,7 +45,7 @@ def test_results_are_those_without_compiling(group, folder, monkeypatch, model, 
     torch.compiler.reset()
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
     common = [model, "run.curves=false", "run.progress=none", "training.max_steps=3", "training.batch_size=16"]
-    common += [mesh] * (group.size % 2 == 0)
+    common += [f"parallel.{mesh}"] * (group.size % 2 == 0)
     finals = []
     for value in ("false", "true"):
         assert not graphs

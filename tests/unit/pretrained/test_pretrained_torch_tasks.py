@@ -12,6 +12,8 @@ from support.tiny_pretrained import TEMPLATE, VOCABULARY, save_model, texts, wri
 
 from hpctrain import load_job
 from hpctrain.errors import DataError, InputError, SettingsError
+from hpctrain.job.record import JobRecord
+from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.train.tasks.find_task import create_task
 
@@ -179,3 +181,23 @@ def test_neither_pickles_nor_code_of_a_model_are_loaded(task_of, models, tmp_pat
 def test_wrong_settings(settings, message):
     with pytest.raises(SettingsError, match=message):
         load_job(None, settings.split())
+
+
+def test_defaults_suit_a_trained_model(tmp_path):
+    (path := tmp_path / "a.parquet").touch()
+    settings = ["task.kind=causal_lm", "model.pretrained=a", f"data.path={path}"]
+    job = load_job(None, settings)
+    assert (job.data.source, job.optimizer.name, job.optimizer.lr, job.training.batch_size) == (
+        "parquet",
+        "adamw",
+        5e-5,
+        8,
+    )
+    assert load_job(None, [*settings, "optimizer.lr=0.1", "training.batch_per_rank=2"]).optimizer.lr == 0.1
+
+
+def test_a_name_on_the_hub_is_not_taken_for_a_folder_of_the_run(tmp_path):
+    (folder := tmp_path / "runs" / "gpt2").mkdir(parents=True)
+    for name in ("gpt2", "openai-community/gpt2"):
+        record = JobRecord(folder / "job.json", {"model.pretrained": name})
+        assert with_present_paths(record).settings["model.pretrained"] == name
