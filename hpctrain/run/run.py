@@ -37,6 +37,7 @@ from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_checkpoint
 from hpctrain.run.device import describe_device, use_torch_device
+from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_numbers
 from hpctrain.run.outer_settings import outer_settings
@@ -110,6 +111,7 @@ class Run:
         self.reporters: Sequence[Reporter] = ()
         self.statistics = StepStatistics()
         self.checkpoint: Checkpoint | None = None  # that is continued
+        self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.info: RunInfo | None = None
         self.num_steps = 0
         self.final: dict[str, float] = {}
@@ -180,6 +182,9 @@ class Run:
                     "start again in another directory"
                 )
             self.settings = replace(self.settings, run=run.model_copy(update={"seed": seed}))
+        if self.settings.checkpoint.keep_best:
+            self.best = BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm)
+            self.best.load(self.num_steps)
         self._loop = ScriptLoop(self)
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
@@ -319,6 +324,7 @@ class Run:
         named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
         if self._loop:
             self.begin(self._loop.info())
+            self._loop.note_results(named)
         self.final.update(named)
         record = EvaluationRecord(
             step=self.num_steps,
@@ -440,6 +446,7 @@ class Run:
             "data": info.data,
             "gradient_sync": info.strategy,
             "final": self.final,
+            **({"best": self.best.summary()} if self.best else {}),
             **self.statistics.totals(group),
             "startup_seconds": info.startup_seconds,
             "startup_breakdown_seconds": info.startup_breakdown_seconds,

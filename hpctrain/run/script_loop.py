@@ -61,6 +61,7 @@ class ScriptLoop:
         self._streams: list[Any] = []  # the sources of those whose loaders were made before the first step
         self._stream_ends: list[Any] = []  # their states between passes in the checkpoint
         self._notes: set[str] = set()
+        self._logged: tuple[float, int, bool] | None = None  # see `note_results`
         self._replica: Replica | None = None
         self._steps_before = WeakKeyDictionary({one: one.num_steps for _, one in distributed_models()})
         if run.checkpoint and _NAME not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
@@ -156,11 +157,13 @@ class ScriptLoop:
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._is_saved:
+            self._keep_best(can_save=True)
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
         self._is_saved = False
         self._vote({}, 0)
+        self._keep_best(can_save=True)
         if is_last or self.is_over or self._is_due or self._is_stopping:
             self._save()
         if self._is_stopping and not (is_last or self.is_over):
@@ -174,6 +177,7 @@ class ScriptLoop:
             if self.is_over:
                 break
             yield step
+            self._keep_best()
 
     def _begin_work(self) -> None:
         self.run.timer.end_step()
@@ -204,6 +208,14 @@ class ScriptLoop:
     @contextmanager
     def serving(self, current: LoaderPass) -> Iterator[None]:
         """Context in which the loop has the newest batch of a pass."""
+        num_steps = self.run.num_steps
+        with self._serving(current):
+            yield
+        if self.run.num_steps != num_steps:  # so all ranks are here
+            self._keep_best()
+
+    @contextmanager
+    def _serving(self, current: LoaderPass) -> Iterator[None]:
         assert current.batch
         earlier = [] if self._is_used else [one for one in self._served if one.batch and one is not current]
         self._served, self._is_used = [*earlier, current], False
@@ -273,6 +285,7 @@ class ScriptLoop:
         self.is_over = self.is_over or self._is_at_limit
         self._is_due = self._is_due or run.saver.is_due_by_steps(run.num_steps)
         run.report(lambda reporter: reporter.keep_step(record))
+        self._keep_best()
         can_wait = position.is_at_last_batch  # for the end of the epoch
         if position.can_continue and (self._is_at_limit or self._is_stopping):
             self._save()
@@ -352,6 +365,33 @@ class ScriptLoop:
 
     # Checkpoints and the end
 
+    def note_results(self, values: Mapping[str, float]) -> None:
+        """They were logged. Other ranks may not know, so a checkpoint has to wait for `_keep_best`. Any rank."""
+        if (best := self.run.best) and best.metric.name in values:
+            self._logged = values[best.metric.name], self._num_updates(), self._has_stepped
+
+    def _num_updates(self) -> int:
+        return sum(synchronizer.num_steps for synchronizer in self._synchronizers())
+
+    def _keep_best(self, *, can_save: bool = False) -> None:
+        """Save if rank 0 has logged the best value so far. Raises ModelError if the weights have changed since."""
+        run, best, position = self.run, self.run.best, self.position
+        if best is None or not (can_save or (position.can_continue and not position.is_at_last_batch)):
+            return
+        (value, num_updates, has_stepped), self._logged = self._logged or (nan, 0, False), None
+        is_stale = num_updates != self._num_updates()
+        own = np.array([value if has_stepped or not is_stale else nan, is_stale and has_stepped], np.float64)
+        run.world.broadcast(own)
+        if own[1]:
+            raise ModelError(
+                f"checkpoint.keep_best: the optimizer has changed the weights since run.log() got {best.metric.name}: "
+                "evaluate and log at the end of an epoch, or after optimizer.step() in a loop over run.loader() or "
+                "run.steps()"
+            )
+        if run.num_steps and best.is_better(float(own[0])):
+            self._save()
+            best.mark(run.num_steps, float(own[0]))
+
     def _save(self) -> None:
         if not self._is_saved:
             strategy = next((one.strategy for one in self._synchronizers()), "")
@@ -368,6 +408,9 @@ class ScriptLoop:
         """The script has come to its end."""
         if self._has_stepped:
             self._save()
+        self._keep_best(can_save=True)
+        if (best := self.run.best) and not best.summary():
+            self.run.note(f"checkpoint.keep_best has kept nothing, because run.log() never got {best.metric.name}")
         self._end("completed")
 
     def _end(self, status: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +17,7 @@ import numpy as np
 
 from hpctrain.checkpoint.best import best_name
 from hpctrain.checkpoint.reader import Checkpoint, newest, read
-from hpctrain.checkpoint.weights import weight_arrays
+from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.first_release import as_first_release, check_class_order
@@ -30,7 +31,7 @@ from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.printable import shell_line
+from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
@@ -61,6 +62,7 @@ class TrainedModel:
     _target_shape: tuple[int, ...]
     _channels_last: bool
     _draw: Callable[[np.ndarray, int], np.ndarray] | None
+    _is_binary: bool = False
 
     @property
     def classes(self) -> np.ndarray:
@@ -91,12 +93,15 @@ class TrainedModel:
 
         Returns:
             For classification the labels, (n,); for text the next byte at each position, (n, context); for regression
-            values in the units of the data, (n, ...); for an autoencoder the reconstructed samples.
+            values in the units of the data, (n, ...); for an autoencoder the reconstructed samples; with binary
+            cross-entropy the probability of each label.
 
         Raises InputError if samples have another shape, lack a column, or contain something that did not occur in the
         training data: an unknown word, or a missing value.
         """
         outputs = self.outputs(samples)
+        if self._is_binary:
+            outputs = np.exp(-np.logaddexp(0, -outputs))
         if not self._reconstructs:
             answers = self._prepare.targets.decode(outputs)
             if len(self.classes):
@@ -190,6 +195,8 @@ def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, ta
             f"{run_dir.path} is the run of a script, and only that can create its model: write the weights with "
             f"`{command}`, and load them with safetensors.torch.load_file() and load_state_dict()"
         )
+    if ema and checkpoint.names(EMA):
+        say(f"hpctrain: load_model takes {describe_weights(checkpoint)}; ema=False takes the weights", file=sys.stderr)
     if record.job().has_task:
         from hpctrain.train.tasks.torch_trained_task import load_task
 
@@ -214,7 +221,8 @@ def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, ta
     module, compute = load(job.model.model_copy(update={"noise": 0.0}), weights, sizes)
     draw = _generator(module, job.model.engine) if job.draws else None
     shapes = sample_shape, target_shape, channels_last
-    return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, draw)
+    kinds = draw, job.loss == "binary_cross_entropy"
+    return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
 
 
 def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:

@@ -195,7 +195,7 @@ class Listener(hpctrain.Callback):
 def test_other_strategies_evaluate_the_average_together_and_stop(group, folder, settings):
     with pytest.raises(SystemExit, match="75"):
         fit(Noise(StopAt(4)), folder, *WATCHED, *settings)
-    summary = fit(Noise(listener := Listener()), folder)
+    summary = fit(Noise(listener := Listener()), folder, *settings)
     assert all(seen == listener.seen for seen in group.comm.gather_objects(listener.seen))
     assert listener.seen[-1][0] == summary["steps"] == summary["best"]["step"] + 12
     model = Net().double()
@@ -280,3 +280,37 @@ def test_bad_settings_are_refused_on_all_ranks(group, folder, setting, message):
         (folder / name).touch()
     with pytest.raises(hpctrain.SettingsError, match=message):
         fit(Noise(), folder / "run", setting.format(folder))
+
+
+def script(folder, place, errors):
+    with hpctrain.Run("best", *QUIET[:2], "checkpoint.keep_best=rmse", "checkpoint.keep=1", dir=folder) as run:
+        model = nn.Linear(1, 1)
+        model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=run.world)
+        loader = run.loader(torch.ones(8, 1), batch_size=4)
+        run.track(model=model, optimizer=optimizer)
+
+        def log(here):
+            if here == place and run.world.rank == 0:
+                run.log(rmse=errors[run.num_steps])
+
+        for _ in run.epochs((len(errors) - 1) // 2):
+            for batch in loader:
+                log("before")
+                optimizer.zero_grad()
+                run.mean(model(batch)[:, 0]).backward()
+                optimizer.step()
+                run.step()
+                log("step")
+            log("epoch")
+    return run.summary["best"]
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize(("place", "step"), [("step", 3), ("epoch", 2)])
+def test_a_script_keeps_the_checkpoint_of_its_best_value(folder, place, step):
+    errors = [9, 8, 3, 1, 4, 5, 6, 7, 3]
+    for length in (5, 9):
+        assert script(folder, place, errors[:length])["checkpoint"] == f"checkpoints/step-{step:08d}"
+    assert (weights(folder, step)["bias"] - weights(folder, 8)["bias"]).item() == pytest.approx(0.1 * (8 - step))
+    with pytest.raises(hpctrain.ModelError, match="has changed the weights since"):
+        script(folder / "early", "before", errors)

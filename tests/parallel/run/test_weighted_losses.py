@@ -68,6 +68,9 @@ def test_steps_and_figures_are_those_of_torch(world, folder, engine, mesh, is_bi
         optimizer.step()
     torch.testing.assert_close(weights(folder / "run", 3), plain, rtol=0, atol=1e-12)
     assert final["test_loss"] == pytest.approx(loss(slice(None)).item(), rel=1e-12)
+    if is_binary:
+        model = hpctrain.load_model(folder / "run")
+        np.testing.assert_allclose(model.predict(INPUTS), torch.from_numpy(model.outputs(INPUTS)).sigmoid())
 
 
 @pytest.mark.many_cases

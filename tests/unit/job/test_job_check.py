@@ -182,7 +182,10 @@ def test_settings_that_would_do_nothing(overrides: str, message: str) -> None:
             "optimizer.name=sgd optimizer.momentum=0.9",
             "only works with optimizer.name=momentum or nesterov or muon, but optimizer.name is sgd",
         ),
-        ("schedule.gamma=0.5", "schedule.gamma only works with schedule.name=step, but schedule.name is cosine"),
+        (
+            "schedule.gamma=0.5",
+            "schedule.gamma only works with schedule.name=step or plateau, but schedule.name is cosine",
+        ),
         ("schedule.name=constant schedule.final_factor=0.1", "only works with schedule.name=cosine"),
         (
             "training.micro_batches=4",
