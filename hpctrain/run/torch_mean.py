@@ -33,7 +33,7 @@ def global_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> 
                 "weights of at least 0"
             )
     own = _summed(values)
-    mine = np.zeros(2) if is_filler else np.array([float(own.detach()), weight])
+    mine = np.zeros(2) if is_filler else np.array([own.item(), weight])
     total, divisor = world.all_reduce(mine, Op.SUM).tolist()
     divisor = divisor or inf
     # Gradients are averaged over replicas: with this factor, their mean is that over samples.
@@ -57,5 +57,6 @@ def _summed(values: torch.Tensor) -> torch.Tensor:
 
 
 def _with_value(value: float, source: torch.Tensor) -> torch.Tensor:
-    """A number with exactly this value, and the gradient of `source`."""
-    return (source - source.detach()) + value if source.requires_grad else source.new_tensor(value)
+    """`source` with exactly this value, and its own gradient."""
+    source.data.fill_(value)  # it is a product with a number, whose gradient does not need it
+    return source
