@@ -154,7 +154,7 @@ def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
 
 
 def _end_when_parent_asks(parent: int) -> None:
-    while signal.sigwaitinfo(SIGNALS).si_pid != parent:
+    while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent:
         pass
     os._exit(0)
 
