@@ -105,6 +105,7 @@ def mesh_table() -> str:
     kinds: Mapping[str, Callable[[Mapping[str, Any]], object]] = {
         "built-in transformer": _load_transformer,
         "your module in a job": lambda mesh: load_job(None, ["model.factory=model:make", *_overrides(mesh)]),
+        "your task": lambda mesh: load_job(None, ["task.factory=rain:Rain", *_overrides(mesh)]),
         "your module in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "torch"),
         "`hpctrain.nn` in your loop": lambda mesh: load_loop_settings({"strategy": "auto", **mesh}, "numpy"),
     }

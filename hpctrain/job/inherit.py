@@ -80,6 +80,8 @@ def _with(
         if not missing_kind(name, lambda other: kept.get(other, plain.value(other)))
     }
     inherited = {name: value for name, value in useful.items() if name in record.before_choice}
+    if not any(name.startswith("task.") for name in plain.given):  # else the packaged job would be the start
+        inherited |= {name: useful[name] for name in ("task.factory", "task.kind") if useful.get(name)}
     while True:  # an inherited kind of data or model removes other settings of the packaged job
         source = JobSource(path, overrides, inherited, str(record.path))
         more = {name: value for name, value in useful.items() if name not in inherited and source.value(name) != value}

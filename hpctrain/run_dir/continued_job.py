@@ -42,6 +42,7 @@ def load_continued(
         return LoadedJob(job_of(plain))
     if record.script:
         raise SettingsError(f"{record.path.parent} is the run of a script: continue it by starting {record.script[0]}")
+    _check_same_kind(plain, record)
     without = {"run.name"} if not run.dir else set()  # the name says where the run is
     local_ranks = record.settings.get("run.local_ranks", 0)
     if by_mpi or num_ranks not in (None, local_ranks) or "run.local_ranks" in plain.given:
@@ -54,6 +55,24 @@ def load_continued(
             raise SettingsError(f"{record.path} records {name} without its credentials, as {value}: give it again")
     job = job_of(source)
     return LoadedJob(job, record, _notes(source, job, record))
+
+
+def _check_same_kind(given: JobSource, record: JobRecord) -> None:
+    """Raise SettingsError if a task is to continue the run of another job, or the reverse."""
+    names = ("task.factory", "task.kind")
+    had_task = any(map(record.settings.get, names))
+    if any(given.value(name) if name in given.given else record.settings.get(name) for name in names):
+        is_other = not had_task or (
+            not given.given.isdisjoint(("model.kind", "model.factory")) and given.given.isdisjoint(names)
+        )
+    else:
+        is_other = had_task
+    if is_other:
+        was, now = ("a task", "a job without one") if had_task else ("a job without a task", "a task")
+        raise SettingsError(
+            f"{record.path.parent} is the run of {was}, which {now} cannot continue: use another run.dir without "
+            "run.resume, and training.initial_weights to start from its weights"
+        )
 
 
 def _record(run: Run) -> JobRecord | None:

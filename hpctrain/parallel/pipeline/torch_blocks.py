@@ -113,7 +113,8 @@ class ModuleBlocks:
             raise ModelError(
                 f"a {type(module).__name__} does not define where it can be cut into stages: make it a "
                 "torch.nn.Sequential, or add a method that lists the modules that forward() calls in order, such "
-                "as def pipeline_blocks(self): return [self.embedding, *self.layers, self.head]"
+                "as def pipeline_blocks(self): return [self.embedding, *self.layers, self.head]. The model of a "
+                "hpctrain.Task does not need this"
             )
         self._check(blocks)
         return blocks

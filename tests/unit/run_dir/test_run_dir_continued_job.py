@@ -177,3 +177,23 @@ def test_a_copy_without_the_link_to_the_latest_run() -> None:
     recorded("", place="run.name=job")
     assert find_run(str(latest)).path.resolve() not in (run, latest.resolve())
     assert len([*latest.parent.iterdir()]) == 3
+
+
+def test_a_task_is_continued_with_only_what_it_was_given() -> None:
+    recorded("task.factory=rain:Rain task.options.width=3 training.epochs=2")
+    (note,) = load_continued(None, AGAIN).notes
+    assert note.endswith('job.json: task.factory="rain:Rain" task.options={width = 3} training.epochs=2')
+
+
+@pytest.mark.parametrize(
+    ("before", "now"),
+    [
+        ("model.kind=mlp", "task.factory=a:B"),
+        ("task.factory=a:B", "model.kind=mlp"),
+        ("task.factory=a:B", "task.factory="),
+    ],
+)
+def test_a_task_and_another_job_do_not_continue_each_other(before: str, now: str) -> None:
+    recorded(before)
+    with pytest.raises(SettingsError, match=r"cannot continue: .*training.initial_weights"):
+        continued(now)
