@@ -53,6 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="pretrained: for a run with task.kind, a folder for from_pretrained() of transformers",
     )
     its.add_argument("--adapter", action="store_true", help="pretrained: only the adapter of LoRA, not merged")
+    its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
+    its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
@@ -111,16 +113,18 @@ def _show(given: Namespace) -> int:
 
 def _export(given: Namespace) -> int:
     from hpctrain.checkpoint.export import export
+    from hpctrain.checkpoint.weights import EMA
 
     if given.file.exists():
         raise InputError(f"{given.file} already exists: use another name, or remove it")
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")
-    checkpoint = _newest(given.path).verify()
+    checkpoint = _newest(_best(given.path) if given.best else given.path).verify()
     if given.format == "pretrained":
         return _export_pretrained(checkpoint, given)
-    num_arrays = export(checkpoint, given.file)
-    say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}")
+    num_arrays = export(checkpoint, given.file, ema=given.ema)
+    which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
+    say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}{which}")
     return 0
 
 
@@ -130,9 +134,17 @@ def _export_pretrained(checkpoint: Checkpoint, given: Namespace) -> int:
     if find_spec("torch") is None:
         raise InputError('--format pretrained needs torch and transformers: pip install "hpctrain[pretrained]"')
     exporter = import_module("hpctrain.pretrained.torch_export")  # a plug-in: it stands above this subpackage
-    what = exporter.export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=True)
-    say(f"{given.file}: {what}, with {describe_weights(checkpoint)}")
+    what = exporter.export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=given.ema)
+    say(f"{given.file}: {what}, with {describe_weights(checkpoint, ema=given.ema)}")
     return 0
+
+
+def _best(path: Path) -> Path:
+    """The best checkpoint of the run at `path`. Raises InputError if none is marked."""
+    from hpctrain.checkpoint.best import best_name
+
+    folder = Path(str(_found(path)[0][0].location()))
+    return folder / best_name(folder)
 
 
 def _newest(path: Path) -> Checkpoint:

@@ -168,6 +168,7 @@ def _options(settings: Data, predicts: str) -> SourceOptions:
         decimal=settings.decimal,
         encoding=settings.encoding,
         skip_lines=settings.skip_lines,
+        are_values=predicts == "values",
     )
 
 

@@ -96,6 +96,7 @@ class ArraySource(Source):
         notes: tuple[str, ...] = (),
         *,
         has_test_data: bool = False,
+        are_values: bool = False,
     ) -> None:
         self.name = str(where)
         if not features:
@@ -105,6 +106,7 @@ class ArraySource(Source):
         self._features = dict(features)
         self._target_name = target[0] if target else ""
         self._target: RowArray | None = target[1] if target else None
+        self._are_values = are_values
         self._check()
         shapes = [rows.shape[1:] for rows in self._features.values()]
         self._widths = [int(np.prod(shape)) for shape in shapes]
@@ -156,6 +158,8 @@ class ArraySource(Source):
         if targets.dtype.kind == "S":
             with reading(f'{self.name}: the text of array "{self._target_name}"'):
                 targets = np.char.decode(targets, "utf-8")
+        if self._are_values and targets.dtype.kind in "bui" and math.prod(targets.shape[1:]) > 1:
+            return targets.astype(np.float64)
         return targets.reshape(len(rows)) if targets.ndim == 2 and targets.shape[1] == 1 else targets
 
     def position_name(self, position: int) -> str:
@@ -194,11 +198,13 @@ class ArraySource(Source):
             raise DataError(
                 f'{self.name}: array "{self._target_name}" is of {self._target.dtype}, which cannot be a target'
             )
-        if kind != "f" and (axes > 2 or (axes == 2 and self._target.shape[1] != 1)):
+        is_real = kind == "f" or (self._are_values and kind in "bui")
+        if not is_real and (axes > 2 or (axes == 2 and self._target.shape[1] != 1)):
             raise DataError(
                 f'{self.name}: the targets "{self._target_name}" are of {self._target.dtype} and shape '
                 f"{list(self._target.shape)}; classes need one integer or word per sample, a regression real "
-                "numbers of shape [samples, outputs], or fields"
+                "numbers of shape [samples, outputs], or fields; for several labels set "
+                "training.loss=binary_cross_entropy"
             )
 
 
@@ -237,15 +243,15 @@ def choose_arrays(
 
 
 def array_source(
-    role: Role, names: Names, chosen: Selection, load: Callable[[str], RowArray], notes: Sequence[str] = ()
+    options: SourceOptions, names: Names, chosen: Selection, load: Callable[[str], RowArray], notes: Sequence[str] = ()
 ) -> ArraySource:
     """The selected arrays as samples. They have test data if there is an `x_test` for each `x_train`."""
     features = {name: load(name) for name in chosen.features}
     target = (chosen.target, load(chosen.target)) if chosen.target else None
     used = [*features, chosen.target] if chosen.target else features
-    has_test = role == "train" and all(name_for("test", name, names.places) != name for name in used)
+    has_test = options.role == "train" and all(name_for("test", name, names.places) != name for name in used)
     all_notes = tuple(f"{names.where}: {note}" for note in (*notes, *chosen.notes))
-    return ArraySource(names.where, features, target, all_notes, has_test_data=has_test)
+    return ArraySource(names.where, features, target, all_notes, has_test_data=has_test, are_values=options.are_values)
 
 
 def name_for(role: Role, name: str, names: Collection[str]) -> str:

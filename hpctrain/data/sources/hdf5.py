@@ -144,7 +144,7 @@ def _source(h5py: Any, file: Any, path: Place, options: SourceOptions) -> ArrayS
     groups = {why: [f'"{name}"' for name in reasons if reasons[name] == why] for why in dict.fromkeys(reasons.values())}
     unused = "; ".join(f"{shown(group)} ({why})" for why, group in groups.items())
     notes = [f"no features, unless data.features names them: {unused}"] if unused else []
-    return array_source(options.role, names, chosen, load, notes)
+    return array_source(options, names, chosen, load, notes)
 
 
 def _datasets(h5py: Any, file: Any, options: SourceOptions) -> dict[str, Any]:

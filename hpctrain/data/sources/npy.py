@@ -65,7 +65,7 @@ def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
     def load(name: str) -> RowArray:
         return _map(files[name])
 
-    return array_source(options.role, names, choose_arrays(options, names, lambda name: len(load(name).shape)), load)
+    return array_source(options, names, choose_arrays(options, names, lambda name: len(load(name).shape)), load)
 
 
 def _arrays_in(folder: Place) -> dict[str, Place]:
@@ -83,7 +83,7 @@ def _open_pair(options: SourceOptions, path: Place) -> ArraySource:
         return ArraySource(path, {path.stem: _map(path)}, None)
     beside = {name: file for name, file in _arrays_in(path.parent).items() if file.name != path.name}
     target = _target_beside(options, path, [*beside])
-    return ArraySource(path, {path.stem: _map(path)}, (target, _map(beside[target])))
+    return ArraySource(path, {path.stem: _map(path)}, (target, _map(beside[target])), are_values=options.are_values)
 
 
 def _target_beside(options: SourceOptions, path: Place, beside: list[str]) -> str:
@@ -120,7 +120,7 @@ def _open_archive(options: SourceOptions, path: Place) -> ArraySource:
         chosen = choose_arrays(options, names, lambda name: len(load(name).shape))
         used = [name for name in (*chosen.features, chosen.target) if name]
         compressed = [name for name in used if members[name].compress_type != zipfile.ZIP_STORED]
-        return array_source(options.role, names, chosen, load, [_compressed_note(compressed)] if compressed else [])
+        return array_source(options, names, chosen, load, [_compressed_note(compressed)] if compressed else [])
 
 
 def _compressed_note(names: list[str]) -> str:

@@ -40,6 +40,7 @@ class SourceOptions:
             none.
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
+        are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
     """
 
     path: str
@@ -58,6 +59,7 @@ class SourceOptions:
     number_format: NumberFormat | None = None
     encoding: str = ""
     skip_lines: int = 0
+    are_values: bool = False
 
 
 class Source(ABC):

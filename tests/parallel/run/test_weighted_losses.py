@@ -17,7 +17,13 @@ from hpctrain.train.run import run_job, run_of
 RANDOM = np.random.default_rng(0)
 INPUTS, CLASSES, LABELS = RANDOM.normal(size=(14, 5)), np.arange(14) % 4, RANDOM.integers(0, 2, (14, 3))
 COMMON = "run.curves=false", "run.progress=none", "training.dtype=float64", "run.resume=auto", "optimizer.name=sgd"
-COMMON += "optimizer.lr=0.5", "optimizer.weight_decay=0", "schedule.name=constant", "training.batch_size=6"
+COMMON += (
+    "optimizer.lr=0.5",
+    "optimizer.weight_decay=0",
+    "schedule.name=constant",
+    "schedule.warmup_steps=0",
+    "training.batch_size=6",
+)
 MESHES = ["parallel.shard=parameters", "parallel.tensor=2", "parallel.pipeline=2", "training.reproducible=true"]
 
 
@@ -84,7 +90,7 @@ def test_split_classes_and_positions_are_weighted_as_on_one_rank(world, on_ranks
     world.comm.idle_barrier()
     settings = "data.source=text", f"data.path={folder / '0.txt'}", "data.context=8", "model.kind=transformer"
     settings += "model.width=8", "model.layers=1", f"model.engine={engine}", "training.label_smoothing=0.1"
-    settings += "model.heads=2 ", "training.max_steps=3", f"training.class_weights={(np.arange(256) % 5).tolist()}"
+    settings += "model.heads=2", "training.max_steps=3", f"training.class_weights={(np.arange(256) % 5).tolist()}"
     found = job(world, folder / "parts", *settings, mesh)
     for one in on_ranks(1):
         assert found == pytest.approx(job(one, folder / "whole", *settings), rel=1e-10)

@@ -82,6 +82,22 @@ def test_torch_loads_what_is_exported(tmp_path: Path, capsys: pytest.CaptureFixt
         assert torch.equal(found, expected)
 
 
+@pytest.mark.parametrize(("flags", "value"), [((), 25), (("--best",), 15), (("--best", "--no-ema"), 10)])
+def test_export_takes_the_best_and_the_average(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], value: int
+) -> None:
+    for step in (10, 20):
+        arrays = {"model": {"w": np.full(2, step), "count": np.ones(1)}, "ema": {"w": np.full(2, step + 5)}}
+        folder = Path(write(tmp_path, step, arrays, {})).parent
+    (folder / "best.json").write_text(
+        '{"format": 1, "metric": "test_loss", "mode": "min", "value": 0.5, "step": 10, "is_extra": false, '
+        '"previous": null}'
+    )
+    (line,) = lines_of(capsys, "export", tmp_path, tmp_path / "out.safetensors", *flags)
+    found = {name: tensor.tolist() for name, tensor in load_file(tmp_path / "out.safetensors").items()}
+    assert (found, "EMA" in line) == ({"w": [value] * 2, "count": [1]}, "--no-ema" not in flags)
+
+
 def test_bad_input(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (run_dir / "empty").mkdir()
     (run_dir / "there").write_text("")
