@@ -273,11 +273,13 @@ class ScriptLoop:
         self._is_used, self._is_saved = True, False
         passes = position.open_passes
         _, samples, own = map(sum, zip([0, 0, 0], *(one.since_step for one in passes), strict=True))
-        if not self._has_stepped:
+        if is_first := not self._has_stepped:
             self._first_step(passes)
         for one in passes:
             one.has_steps, one.since_step = True, [0, 0, 0]
         means = self._vote(values, own if samples else 1)
+        if is_first:
+            run.timer.end_step()  # rank 0 has started the reporters, and the others have waited for that
         run.num_steps += 1
         record = self._record(means, samples, seconds)
         run.statistics.add(seconds, 0 if run.world.rank else samples)

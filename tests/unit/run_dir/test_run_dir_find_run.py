@@ -100,3 +100,15 @@ def test_the_newest_run_stays_the_newest_in_a_copy(runs: Path) -> None:
         log = "".join(f"{time} INFO rank 0 of 1 on node\n" for time in times)
         (runs / "digits" / name / "logs/rank-0000.log").write_text(log)
     assert find_run("digits").path.resolve() == runs / "digits/2025"
+
+
+def test_a_name_means_the_newest_of_a_script_s_directory_and_its_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for moment, path in enumerate([Path("runs/rain"), Path("runs/rain/slurm-7")], 1):
+        path.mkdir(parents=True)
+        (path / "job.json").touch()
+        os.utime(path / "job.json", (moment, moment))
+    assert find_run("rain").path == find_run().path == Path("runs/rain/slurm-7")
+    assert find_run("runs/rain").path == tmp_path / "runs" / "rain"
