@@ -32,11 +32,13 @@ class AdditivityResult:
         is_conclusive: whether the losses were finite, and not 0.
         is_linear: whether for twice the samples each tensor on the way had twice the size or twice the value. Then no
             other samples can make a difference, as padding does for a mean over tokens.
+        grows_with_samples: despite a mismatch, twice the samples had twice the loss, so it is not a plain mean.
     """
 
     mismatch: str = ""
     is_conclusive: bool = True
     is_linear: bool = False
+    grows_with_samples: bool = False
 
 
 @torch.no_grad()
@@ -124,7 +126,8 @@ class _Groups:
             other, both = self._compute([], last, change), self._compute(first, last, change)
             if other and both and _differ(once, other[0], both[0], rounding):
                 return AdditivityResult(
-                    f"{once:.6g} and {other[0]:.6g} for two groups of samples, and {both[0]:.6g} for both"
+                    f"{once:.6g} and {other[0]:.6g} for two groups of samples, and {both[0]:.6g} for both",
+                    grows_with_samples=True,
                 )
         return AdditivityResult(is_conclusive=bool(once) and isfinite(once), is_linear=is_linear)
 

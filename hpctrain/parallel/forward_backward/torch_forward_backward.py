@@ -199,7 +199,9 @@ def _agree_on_batch(
 
 def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunks:
     """The passes of a distributed model."""
-    loss, layers, stage = Loss(UserLoss()), synchronizer.layers, synchronizer.stage
+    plan = synchronizer.plan
+    is_divided = plan.world.size * plan.accumulation.num_micro_batches > 1
+    loss, layers, stage = Loss(UserLoss(is_divided=is_divided)), synchronizer.layers, synchronizer.stage
     model = stage.model if stage else model
     if isinstance(layers, SplitSamples):
         return LoopChunks(model, layers.chunks, loss, layers.part, stage)

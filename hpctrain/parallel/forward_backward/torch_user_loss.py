@@ -40,8 +40,9 @@ class UserLoss:
         refusal: the message for all ranks, if this step has shown here that it returns no sum over samples.
     """
 
-    def __init__(self) -> None:
-        self.refusal = ""
+    def __init__(self, *, is_divided: bool = True) -> None:
+        """`is_divided`: whether it gets only a part of each batch."""
+        self.refusal, self._is_divided = "", is_divided
         self._function: LossFunction | None = None
         self._checks = True
         self._replayed = BoundedCache[Hashable, bool](_MOST_KNOWN)  # by signature: whether it needs no further test
@@ -120,6 +121,11 @@ class UserLoss:
                 "forward_backward() cannot check that loss_fn returns a sum over samples, because it raises an "
                 "exception for a part of them: a mean would give wrong losses and gradients",
                 stacklevel=2,
+            )
+        elif found.grows_with_samples and not self._is_divided:  # the result is right as long as this stays so
+            self._called[kind] = False
+            warnings.warn(
+                f"several ranks or micro-batches will refuse this: {_NO_SUM.format(found.mismatch)}", stacklevel=2
             )
         elif found.mismatch:
             self.refusal = _NO_SUM.format(found.mismatch)

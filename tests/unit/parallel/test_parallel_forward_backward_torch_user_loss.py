@@ -164,3 +164,14 @@ def test_a_function_that_cannot_be_checked_gets_a_warning() -> None:
 
 def test_other_shapes_are_refused() -> None:
     assert "shape (4, 6), but must return the loss of each sample, (4,)" in call(lambda x, t: x.sum(2), batch(4))[0]
+
+
+def test_a_loss_that_is_right_for_whole_batches_only_gets_a_warning_there() -> None:
+    """A mean over real tokens times the samples; a plain mean would be divided twice."""
+    loss = UserLoss(is_divided=False)
+    with loss.calling(lambda x, y: of_tokens(x, y, "mean") * len(y)), pytest.warns(UserWarning, match="will refuse"):
+        loss(*batch(6))
+    assert not loss.refusal
+    with loss.calling(lambda x, y: of_tokens(x, y, "mean")):
+        loss(*batch(6))
+    assert "not the mean" in loss.refusal
