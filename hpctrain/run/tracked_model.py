@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
+from weakref import ref
 
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
@@ -13,17 +13,23 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.stateful import Stateful
 
 
-@dataclass(frozen=True)
 class TrackedModel:
-    """It stays valid after `hpctrain.close`.
+    """It stays valid if the model is closed, or distributed again, as it is when layers are unfrozen.
 
     Attributes:
         module: the model, or a module that contains some or is a layer of one.
-        synchronizers: of these models.
     """
 
-    module: Any
-    synchronizers: Sequence[Synchronizer]
+    def __init__(self, module: Any, distributed: Sequence[tuple[Any, Synchronizer]]) -> None:
+        """`distributed`: these models, with their synchronizers."""
+        self.module, self._models = module, [model for model, _ in distributed]
+        self._first = ref(distributed[0][1])
+        self._optimizers = [optimizer for _, synchronizer in distributed for optimizer in synchronizer.optimizers]
+
+    @property
+    def synchronizers(self) -> list[Synchronizer]:
+        """Of the models that are not closed."""
+        return [found for model, found in distributed_models() if any(model is own for own in self._models)]
 
     @property
     def synchronizer(self) -> Synchronizer:
@@ -33,16 +39,19 @@ class TrackedModel:
     @property
     def is_distributed(self) -> bool:
         """Whether it is not closed."""
-        return any(synchronizer is self.synchronizer for _, synchronizer in distributed_models())
+        return bool(self.synchronizers)
 
     @property
     def _is_one_model(self) -> bool:
-        return any(model is self.module and found is self.synchronizer for model, found in distributed_models())
+        """And still distributed as it was, which is how a continued script will have it."""
+        return self._models[0] is self.module and self.synchronizers == [self._first()]
 
     @property
     def optimizers(self) -> list[Any]:
-        """Those that `distribute` got."""
-        return [optimizer for synchronizer in self.synchronizers for optimizer in synchronizer.optimizers]
+        """Those that `distribute` got last."""
+        if synchronizers := self.synchronizers:
+            self._optimizers = [optimizer for synchronizer in synchronizers for optimizer in synchronizer.optimizers]
+        return self._optimizers
 
     def has_only_arrays(self) -> bool:
         """Whether this rank can write its part alone: `ModelState` and `options` then hold all of its state."""
@@ -97,6 +106,6 @@ def tracked_model(thing: Any) -> TrackedModel | None:
     thing = getattr(thing, "_orig_mod", thing)  # of torch.compile
     for model, synchronizer in distributed_models():
         if thing is model or any(thing is optimizer for optimizer in synchronizer.optimizers):
-            return TrackedModel(model, [synchronizer])
+            return TrackedModel(model, [(model, synchronizer)])
     found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
-    return TrackedModel(thing, [synchronizer for _, synchronizer in found]) if found else None
+    return TrackedModel(thing, found) if found else None

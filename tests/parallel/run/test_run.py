@@ -351,3 +351,26 @@ def test_settings_of_the_environment_take_precedence(folder, monkeypatch):
         hpctrain.Run("a", "optimizer.lr=1"),
     ):
         pass
+
+
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("limit", [2, 5])
+def test_layers_that_are_unfrozen_on_the_way_are_continued(group, folder, limit):
+    def tuned(name, limit):
+        with hpctrain.Run("test", *QUIET, f"training.max_steps={limit}", dir=folder / name) as run:
+            model, optimizer = parts()
+            model[0].requires_grad_(False)
+            hpctrain.distribute(model, optimizer, group=group, shard="optimizer")
+            run.track(model=model, optimizer=optimizer)
+            for epoch in run.epochs(3):
+                model[0].requires_grad_(epoch > 0)
+                for inputs, targets in run.loader(DATA, BATCH):
+                    optimizer.zero_grad()
+                    run.mean(errors(model(inputs), targets)).backward()
+                    optimizer.step()
+                    run.step()
+            return hpctrain.state_dict(model)["model"]
+
+    tuned("stopped", limit)
+    tuned("stopped", 7)
+    torch.testing.assert_close(tuned("stopped", 0), tuned("whole", 0), rtol=0, atol=1e-12)
