@@ -38,7 +38,7 @@ setup(
         "report": ["jinja2>=3", "matplotlib>=3.8.4"],
         "live": ["prometheus_client>=0.20", "tensorboardX>=2.6"],
         "mlflow": ["mlflow-skinny>=2.20"],
-        "wandb": ["wandb>=0.19"],
+        "wandb": ["wandb>=0.32"],
         "pretrained": ["peft>=0.22", "pillow>=10", "pyarrow>=16", "torch>=2.10", "transformers>=5.27"],
         "dev": [
             "aiohttp",

@@ -21,6 +21,7 @@ from hpctrain.whole_file import read_json_object, write_json
 
 _PRIVATE = {"console": "off", "x_disable_meta": True, "disable_git": True}
 """W&B would record the output, the command line and the addresses of git, which may contain credentials."""
+_TIMEOUTS = {"login_timeout": 30.0, "init_timeout": 30.0, "finish_timeout": 30.0}  # all ranks wait meanwhile
 _KEY = re.compile(r"[\w-]{40,}")
 
 
@@ -57,7 +58,7 @@ class WeightsAndBiases(MetricLines):
                 allow_val_change=True,
                 resume=None if given.get("mode") in ("offline", "dryrun") else "allow",
                 reinit="create_new",
-                settings=wandb.Settings(**_PRIVATE),
+                settings=wandb.Settings(**_PRIVATE, **_TIMEOUTS),
             )
             # W&B's own step cannot go back, but a run that was killed repeats the steps since its checkpoint.
             self._run.define_metric("*", step_metric="step")

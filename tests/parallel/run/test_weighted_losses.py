@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 import torch
@@ -28,7 +30,9 @@ MESHES = ["parallel.shard=parameters", "parallel.tensor=2", "parallel.pipeline=2
 
 
 def job(world, folder, *settings):
-    settings = [setting for setting in settings if world.group.size % 2 == 0 or not setting.endswith("=2")]
+    settings = [
+        setting for setting in settings if world.group.size % 2 == 0 or not re.fullmatch(r"parallel.*=2", setting)
+    ]
     loaded = load_continued(None, [*COMMON, f"run.dir={folder}", *settings], world.group.size, by_mpi=True)
     world.comm.idle_barrier()
     run_job(run := run_of(loaded.job, world), loaded)
