@@ -43,13 +43,20 @@ class Startup:
 
     def __init__(self, age: Callable[[], float] = process_age_seconds) -> None:
         """`age` returns the seconds since the process was started."""
-        self._age = age
+        self._age, self._has_run = age, False
         self.seconds: dict[str, float] = dict.fromkeys(PARTS, 0.0)
 
     @property
     def total(self) -> float:
         """Seconds from the start of the process to the end of the last part."""
         return sum(self.seconds.values())
+
+    def begin_run(self) -> None:
+        """A further run of this process only counts the time from now on."""
+        if self._has_run:
+            age, before = self._age, self._age()
+            self._age, self.seconds = lambda: age() - before, dict.fromkeys(PARTS, 0.0)
+        self._has_run = True
 
     def end(self, part: Part) -> None:
         """Add the time since the end of the last part to `part`, which may have several pieces."""

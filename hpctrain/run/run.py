@@ -147,6 +147,7 @@ class Run:
             self._until_the_end.enter_context(self.stop_request)
             if self._is_script:
                 self._join_as_script()
+            self.startup.begin_run()
             self.startup.end("import")
             run_dir = self.session.open(self.settings, self._until_the_end)
             self.startup.end("run_dir")

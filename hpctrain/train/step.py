@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from itertools import count, groupby, takewhile
-from math import isfinite
 from operator import attrgetter
 
 from hpctrain.collectives.group import Group
@@ -18,7 +17,7 @@ from hpctrain.parallel.step import MetricSums, StepPasses
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.train.engines.engine import Engine
-from hpctrain.train.votes import AgreedVotes, Votes, agree
+from hpctrain.train.votes import AgreedVotes, Votes, agree, are_losses_finite
 
 ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
 """Advice for a loss or a gradient that is not finite."""
@@ -104,7 +103,10 @@ def name_non_finite(engine: Engine, plan: Plan, batch: Batch, step: int) -> NonF
     """
     most = max(plan.execution_mode.gather(len(batch)).values())  # all ranks make the same number of passes: see `Plan`
     metrics = _evaluate(engine, plan, batch, most).metrics()
-    mine = [int(batch.ids[number]) for number, sums in metrics.items() if not all(map(isfinite, sums))]
+    is_finite = {
+        number: are_losses_finite(dict(zip(engine.metrics, sums, strict=False))) for number, sums in metrics.items()
+    }
+    mine = [int(batch.ids[number]) for number in metrics if not is_finite[number]]
     gathered = plan.execution_mode.gather((mine, len(metrics)))
     named = "; ".join(f"rank {rank}: samples {ids[:5]}" for rank, (ids, _) in gathered.items() if ids)
     of_weights = "the weights are no longer finite or too large"

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
+from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -153,7 +154,8 @@ class Trainer:
         if is_newest:
             self.run.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
-            self._epoch_sums = MetricSums({name: epoch[name] for name in self.engine.metrics}, int(epoch["samples"]))
+            sums = {name: float(epoch[name]) for name in self.engine.metrics}
+            self._epoch_sums = MetricSums(sums, int(epoch["samples"]))
             self.final.update(_named("train", self._means(self._epoch_sums)))
 
     @property
@@ -489,7 +491,8 @@ class Trainer:
         return True
 
     def _save(self) -> None:
-        epoch = {**self._epoch_sums.metrics, "samples": self._epoch_sums.samples}
+        sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
+        epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self._plateaus.state()}
         state |= {"is_ended": True} if self._is_ended else {}
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import isfinite
 
@@ -47,8 +47,8 @@ class AgreedVotes:
 
     @property
     def has_finite_loss(self) -> bool:
-        """Whether the losses of the ranks that step together with this one are finite; other metrics need not be."""
-        return all(isfinite(total) for name, total in self.sums.metrics.items() if name.endswith("loss"))
+        """Whether the losses of the ranks that step together with this one are finite."""
+        return are_losses_finite(self.sums.metrics)
 
     @property
     def is_finite(self) -> bool:
@@ -120,3 +120,8 @@ def _array(votes: Votes) -> np.ndarray:
 def _votes(numbers: np.ndarray) -> Votes:
     stop, save = (numbers > 0).tolist()
     return Votes(stop, save)
+
+
+def are_losses_finite(sums: Mapping[str, float]) -> bool:
+    """Other metrics need not be, such as a ratio of zeros."""
+    return all(isfinite(total) for name, total in sums.items() if name.endswith("loss"))

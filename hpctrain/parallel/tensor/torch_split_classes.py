@@ -80,7 +80,7 @@ def split_cross_entropy(
 
 
 class SplitLogits(torch.Tensor):
-    """Logits of this rank's classes, on the last dim. Only `cross_entropy` accepts them."""
+    """Logits of this rank's classes, on the last dim. Only `cross_entropy` and `argmax` accept them."""
 
     classes: SplitClasses
 
@@ -99,6 +99,17 @@ class SplitLogits(torch.Tensor):
         with torch._C.DisableTorchFunctionSubclass():
             return self.as_subclass(torch.Tensor)
 
+    def _best_class(self, dim: int | None = None, keepdim: bool = False) -> torch.Tensor | None:
+        """Among those of all ranks, which must all call it. None for another dim than that of the classes."""
+        logits, axis = self.plain().detach(), self.classes.axis
+        if dim not in (-1, logits.dim() - 1):
+            return None
+        largest, first = logits.flatten(0, -2).max(1)
+        own = torch.stack([largest.double(), (first + self.classes.own.start).double()], 1)
+        of_ranks = axis.gather(own).reshape(len(own), axis.size, 2)
+        best: torch.Tensor = of_ranks[:, :, 1].gather(1, of_ranks[:, :, 0].argmax(1, keepdim=True)).long()
+        return best.reshape(*logits.shape[:-1], *[1] * keepdim)
+
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         own = self.classes.own
         return f"SplitLogits({tuple(self.shape)}, classes {own.start} to {own.stop - 1} of {self.classes.number})"
@@ -108,6 +119,8 @@ class SplitLogits(torch.Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Called by torch instead of `func`."""
         name = getattr(func, "__name__", "")
+        if name == "argmax" and (best := args[0]._best_class(*args[1:], **(kwargs or {}))) is not None:
+            return best
         if name not in _OF_SPLIT_LOGITS:
             raise ModelError(
                 f"{name}() got the logits of only some classes, because the last layer is divided by classes(): "

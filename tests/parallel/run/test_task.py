@@ -13,6 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import hpctrain
 from hpctrain.data.order import epoch_order
+from hpctrain.tracing.torch_deferred_init import without_memory
 
 QUIET = ("run.curves=false", "run.progress=none", "training.dtype=float64", "training.batch_size=8")
 GENERATOR = torch.Generator().manual_seed(2)
@@ -325,3 +326,40 @@ def test_bad_tasks_are_refused_on_all_ranks(folder, methods, settings, message):
 def test_a_task_needs_no_module_that_can_be_imported(folder):
     fit(type("Loaded", (Words,), {"__module__": "<run_path>"})(), folder, "training.max_steps=1")
     assert json.loads((folder / "job.json").read_text())["task"]["factory"] == "__main__:Loaded"
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+def test_classes_are_divided_also_for_a_metric(folder):
+    class Divided(Words):
+        def model(self):
+            net = Net(0.0)
+            net.tensor_placements = lambda: {**Net.tensor_placements(net), "head": hpctrain.classes()}
+            return net
+
+        def loss(self, outputs, batch):
+            words = hpctrain.cross_entropy(outputs, batch["next"], ignore_index=0, reduction="none")
+            return {"words": words.sum(1), "first": words[:, 0]}
+
+    assert_same(fit(Divided(), folder, "training.clip_norm=0.5", "parallel.tensor=2"), plain(Divided()))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("axis", ["pipeline", "tensor"])
+def test_weights_in_float64_are_allocated_after_the_division(folder, axis):
+    class Wide(Words):
+        def model(self):
+            net = Net(0.0)
+            net.blocks = nn.ModuleList(
+                nn.Sequential(nn.Linear(6, 50_000), nn.Tanh(), nn.Linear(50_000, 6)) for _ in "ab"
+            )
+            return net
+
+        def optimizer(self, model):
+            self.num_deferred = len(without_memory(model))
+            return torch.optim.SGD(model.parameters(), 0.01)
+
+    found = fit(task := Wide(), folder, "training.clip_norm=0.5", f"parallel.{axis}=2")
+    assert task.num_deferred >= 4
+    assert_same(found, plain(Wide()))
