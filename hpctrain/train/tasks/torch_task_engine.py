@@ -12,6 +12,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.arrays.nest import map_arrays
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
@@ -201,14 +202,19 @@ def upcast(outputs: Any) -> Any:
 
 
 def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
-    """Tensors in tuples, lists and dicts, and objects with a method `to`, such as a batch of graphs."""
-    if in_float64:
-        batch = each_tensor(batch, lambda x: x.double() if x.is_floating_point() else x)
-    if device.type == "cpu":
+    """Tensors and other objects with a method `to`, such as a batch of graphs; also in tuples, lists and dicts."""
+    if device.type == "cpu" and not in_float64:
         return batch
-    if isinstance(batch, tuple | list | Mapping) or not hasattr(batch, "to"):
-        return each_tensor(batch, lambda x: x.to(device, non_blocking=True))
-    return batch.to(device)
+
+    def prepare(value: Any) -> Any:
+        if isinstance(value, torch.Tensor):
+            is_widened = in_float64 and value.is_floating_point()
+            return value.to(device, torch.float64 if is_widened else None, non_blocking=True)
+        if in_float64 and hasattr(value, "stores") and hasattr(value, "apply"):  # a graph of PyTorch Geometric
+            value = value.apply(prepare)
+        return value if device.type == "cpu" else value.to(device)
+
+    return map_arrays(batch, prepare, lambda x: hasattr(x, "to") and not isinstance(x, tuple | list | Mapping))
 
 
 def _kind(inputs: Any) -> int:
