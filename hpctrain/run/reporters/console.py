@@ -74,7 +74,7 @@ class Console(Reporter):
             f"{status}: {steps:,}{f' of {total:,}' * bool(total)} steps, {formatting.duration(wall)}",
             "bold green" if status == "completed" else "bold red",
         )
-        self._table(results(summary))
+        self._table(results(summary, has_epochs=bool(self._info.epochs)))
         here = {**summary, "startup_seconds": self._info.startup_seconds}  # the summary may be that of an earlier start
         seconds = division(here, self._steps, self._evaluation_seconds, wall)
         if seconds:
@@ -130,10 +130,11 @@ def _largest(seconds: Mapping[str, float]) -> str:
     return f"  ({', '.join(named)})" if named else ""
 
 
-def results(summary: Mapping[str, Any]) -> Rows:
+def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
     """The rows of the closing table with the results; keys that the summary lacks are omitted."""
     of_weights = " of the EMA weights" * ("ema" in summary)
-    meanings = {"train": "mean over the last epoch, while training", "test": f"last evaluation{of_weights}"}
+    span = "the last epoch" if has_epochs else "all steps"  # a script may count only steps
+    meanings = {"train": f"mean over {span}, while training", "test": f"last evaluation{of_weights}"}
     for label, text in metric_rows(summary.get("final", {}), 2):
         yield label, f"{text:<8}  ({meanings.get(label.split(' ')[0], 'last logged value')})"
     if best := summary.get("best"):

@@ -222,3 +222,8 @@ def test_the_bubble_is_taken_out_of_communication() -> None:
     assert sum(seconds.values()) == pytest.approx(5.0)
     assert seconds["bubble"] == pytest.approx(0.15)
     assert seconds["communication"] == pytest.approx(0.05)
+
+
+def test_a_loop_without_epochs_has_the_mean_over_all_steps() -> None:
+    assert "(mean over the last epoch, while training)" in end(SUMMARY)
+    assert "(mean over all steps, while training)" in end(SUMMARY, dataclasses.replace(INFO, epochs=0))
