@@ -27,6 +27,6 @@ def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
         module._compiled_call_impl = torch.compile(partial(_call, module))
 
 
-def _call(module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+def _call(module: Any, /, *args: Any, **kwargs: Any) -> Any:
     """The compiler begins only in code from outside torch: `Module.compile` would skip a Sequential."""
     return module._call_impl(*args, **kwargs)
