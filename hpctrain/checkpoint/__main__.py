@@ -55,6 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     its.add_argument("--adapter", action="store_true", help="pretrained: only the adapter of LoRA, not merged")
     its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
     its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
+    its.add_argument("--name", default="", help="of the model in run.track(), if a script has several")
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
@@ -122,7 +123,7 @@ def _export(given: Namespace) -> int:
     checkpoint = _newest(_best(given.path) if given.best else given.path).verify()
     if given.format == "pretrained":
         return _export_pretrained(checkpoint, given)
-    num_arrays = export(checkpoint, given.file, ema=given.ema)
+    num_arrays = export(checkpoint, given.file, ema=given.ema, tracked=given.name)
     which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
     say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}{which}")
     return 0
