@@ -43,7 +43,8 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         Candidates(job, group.size, group.local_size).on_its_mesh()
 
     # The data, and the library. Its import takes a different time on each rank, but all fail together.
-    task = _user_task(job, run, own) if job.has_task else BuiltInTask(job, run, staged or StagedCopies())
+    staged = staged or StagedCopies()
+    task = _user_task(job, run, staged, own) if job.has_task else BuiltInTask(job, run, staged)
     data: Any = task.open_data(job, mesh)
     run.startup.end("data")
     _import_library(job, run)
@@ -109,11 +110,11 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
     return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
 
 
-def _user_task(job: Job, run: Run, own: Task | None) -> JobTask:
+def _user_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
     _import_library(job, run)
     from hpctrain.train.tasks.torch_user_task import UserTask
 
-    return UserTask(job, run, own)
+    return UserTask(job.model_copy(update={"data": staged.data(job.data)}), run, own)
 
 
 def _import_library(job: Job, run: Run) -> None:
