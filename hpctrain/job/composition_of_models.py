@@ -110,9 +110,9 @@ RULES_OF_MODELS = (
         "ranks only exchange the borders of your model's images in its first pass: use checkpoint_activations=false",
     ),
     Rule(
-        ("parallel.domain", "training.compile", "model.factory"),
-        lambda job: _splits_samples(job) and job.training.compile and job.has_own_model,
-        "ranks follow each operation of your model, which compiled code hides: use training.compile=false",
+        ("training.compile", "parallel.domain", "parallel.experts"),
+        lambda job: job.training.compile and (_splits_samples(job) or _splits_experts(job)),
+        "what these ranks exchange between layers cannot be compiled: use training.compile=false",
     ),
     Rule(
         ("parallel.domain", "parallel.pipeline", "model.kind"),

@@ -32,7 +32,6 @@ class Line(hpctrain.Task):
     [
         *product(["task.factory=a:Line", "model.kind=mlp"], ["shard=none", "shard=parameters", "pipeline=2"]),
         ("model.kind=mlp", "tensor=2"),
-        ("model.kind=cnn", "domain=2"),
     ],
 )
 def test_results_are_those_without_compiling(group, folder, monkeypatch, model, mesh):
