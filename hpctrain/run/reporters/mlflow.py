@@ -18,6 +18,7 @@ from typing import Any
 
 from hpctrain.job.describe import written
 from hpctrain.launch.environment import prepare_mlflow
+from hpctrain.run.reporters.credentials import in_a_line, public_settings
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
 from hpctrain.whole_file import write_json
@@ -29,11 +30,7 @@ _SECONDS_AT_THE_END = 5.0  # maximum time that all ranks wait for the last messa
 _MOST_LINES = 10_000  # maximum number of waiting lines
 _LINES_AT_ONCE, _PARAMETERS_AT_ONCE = 50, 100  # a server takes 1000 metrics and 100 parameters in one request
 _LONGEST_PARAMETER = 500
-
-_SECRET = re.compile(r"(?i)token(?![a-z])|secret|passw|credential|(api|access|private)_?key|auth(?![a-z])")
 _NOT_IN_NAMES = re.compile(r"[^\w./ -]")  # MLflow would refuse the whole message
-_USER = re.compile(r"(?<=://)[^/@\s]*@")
-_QUERY = re.compile(r"(://[^?\s]*)\?\S*")  # may have a signature or a token
 
 
 class Mlflow(MetricLines):
@@ -190,27 +187,3 @@ def parameters(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """The settings of a job as parameters of MLflow, "section.key" and text."""
     for name, value in public_settings(settings):
         yield name, (value if isinstance(value, str) else written(value))[:_LONGEST_PARAMETER]
-
-
-def public_settings(settings: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The settings by "section.key", for another service.
-
-    Options whose names suggest a secret are omitted, and so are user, password and query of an address.
-    """
-    for section, table in settings.items():
-        for key, value in table.items():
-            yield f"{section}.{key}", _without_secrets(value)
-
-
-def _without_secrets(value: Any) -> Any:
-    if isinstance(value, str):
-        return _QUERY.sub(r"\1", _USER.sub("", value))
-    if isinstance(value, Mapping):
-        return {key: _without_secrets(part) for key, part in value.items() if not _SECRET.search(str(key))}
-    return [_without_secrets(part) for part in value] if isinstance(value, list) else value
-
-
-def in_a_line(error: Exception) -> str:
-    """The error as one short line, without the password of an address."""
-    text = _USER.sub("", f"{type(error).__name__}: {error}".splitlines()[0])
-    return text if len(text) <= 200 else f"{text[:200]}..."

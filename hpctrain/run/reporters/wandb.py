@@ -14,8 +14,8 @@ from secrets import token_hex
 from typing import Any
 
 from hpctrain.launch.environment import prepare_wandb
+from hpctrain.run.reporters.credentials import in_a_line, public_settings
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
-from hpctrain.run.reporters.mlflow import in_a_line, public_settings
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.whole_file import read_json_object, write_json
 

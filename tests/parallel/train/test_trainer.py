@@ -66,10 +66,10 @@ def run(world: World, repository: Path, run_dir: Path, *settings: str) -> tuple[
 @pytest.mark.mpi(min_size=2)
 def test_the_rate_grows_with_the_ranks_that_bring_a_batch(world: World, repository: Path, tmp_path: Path) -> None:
     """A server that only serves brings none."""
-    settings = ["training.batch_per_rank=8", "schedule.scale_lr=linear", "schedule.warmup_steps=0"]
+    settings = ["training.batch_per_rank=8", "schedule.scale_lr=linear", "schedule.warmup_steps=0", "optimizer.lr=0.01"]
     settings += ["parallel.strategy=parameter_server", "parallel.dedicated_servers=true"]
     trainer, records = run(world, repository, tmp_path, *settings)
-    expected = trainer.lr * (trainer.plan.world.size - 1)
+    expected = 0.01 * (trainer.plan.world.size - 1)
     assert [record.learning_rate for record in records.steps] == [pytest.approx(expected)]
 
 
@@ -87,7 +87,7 @@ def test_a_loss_may_have_other_metrics(
     (evaluation,) = records.evaluations
     assert evaluation.more == {"test_class": pytest.approx(classes.mean())}
     (step,) = records.steps
-    assert list(step.more) == ["class"]
+    assert list(step.more) == ["class", "gradient_norm"]
     assert trainer.final["train_class"] == step.more["class"]
     assert [name for name in trainer.final if name.startswith("test_")] == ["test_loss", "test_accuracy", "test_class"]
 

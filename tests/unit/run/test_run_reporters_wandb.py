@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from hpctrain.run.reporters.mlflow import public_settings
+from hpctrain.run.reporters.credentials import public_settings
 
 
 @pytest.mark.slow
