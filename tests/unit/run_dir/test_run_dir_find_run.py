@@ -102,13 +102,8 @@ def test_the_newest_run_stays_the_newest_in_a_copy(runs: Path) -> None:
     assert find_run("digits").path.resolve() == runs / "digits/2025"
 
 
-def test_a_name_means_the_newest_of_a_script_s_directory_and_its_jobs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    for moment, path in enumerate([Path("runs/rain"), Path("runs/rain/slurm-7")], 1):
-        path.mkdir(parents=True)
-        (path / "job.json").touch()
-        os.utime(path / "job.json", (moment, moment))
+def test_a_name_means_the_newest_of_a_script_s_directory_and_its_jobs(tmp_path: Path) -> None:
+    make(tmp_path / "runs" / "rain", 2000)
+    make(tmp_path / "runs" / "rain" / "slurm-7", 2001)
     assert find_run("rain").path == find_run().path == Path("runs/rain/slurm-7")
     assert find_run("runs/rain").path == tmp_path / "runs" / "rain"
