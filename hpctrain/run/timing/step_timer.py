@@ -68,7 +68,7 @@ class StepTimer:
 
     @contextmanager
     def timing_steps_of(self, optimizer: Any) -> Iterator[None]:
-        """Context in which the steps of a torch optimizer count as "optimizer"."""
+        """Context in which the steps of an optimizer count as "optimizer"."""
         sections = ExitStack()
         self._optimizers.append(optimizer)
 
@@ -76,9 +76,12 @@ class StepTimer:
             sections.close()  # the step of a subclass calls that of its base
             sections.enter_context(self.section("optimizer"))
             if optimizer is self._optimizers[0]:
-                self.learning_rate = float(optimizer.param_groups[0]["lr"])
+                is_of_torch = hasattr(optimizer, "param_groups")
+                self.learning_rate = float(optimizer.param_groups[0]["lr"] if is_of_torch else optimizer.lr)
 
-        with optimizer.register_step_pre_hook(begin), optimizer.register_step_post_hook(lambda *_: sections.close()):
+        with ExitStack() as hooks:
+            hooks.callback(optimizer.register_step_pre_hook(begin).remove)
+            hooks.callback(optimizer.register_step_post_hook(lambda *_: sections.close()).remove)
             yield
 
     def end_step(self) -> dict[str, float]:
