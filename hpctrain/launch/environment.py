@@ -9,7 +9,8 @@ import os
 import re
 import shlex
 import socket
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from hpctrain.comm.local.memory import LocalProcess
@@ -409,3 +410,17 @@ def _tasks_on_node(environ: Mapping[str, str]) -> int | None:
             return int(tasks)
         node = None if node is None else node - int(times or 1)
     return None
+
+
+@contextmanager
+def seen_as_rank(rank: int, size: int) -> Iterator[None]:
+    """Context in which Python code finds these values of RANK and WORLD_SIZE in `os.environ`."""
+    variables = os.environ._data  # type: ignore[attr-defined]  # not by setenv: other threads may be in getenv
+    before = {name: variables.get(name) for name in (b"RANK", b"WORLD_SIZE")}
+    variables.update({b"RANK": b"%d" % rank, b"WORLD_SIZE": b"%d" % size})
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            variables.pop(name, None)
+            variables.update({} if value is None else {name: value})

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from hpctrain.launch.environment import seen_as_rank
 from hpctrain.run.batch_source import Replica
 
 _REPLICA: ContextVar[Replica | None] = ContextVar("replica", default=None)
@@ -28,17 +28,12 @@ def stream_part() -> tuple[int, int]:
 @contextmanager
 def reading_as(replica: Replica) -> Iterator[None]:
     """Context in which `stream_part`, and RANK and WORLD_SIZE, which WebDataset reads, are those of this replica."""
-    variables = os.environ._data  # type: ignore[attr-defined]  # not by setenv: other threads may be in getenv
-    before = {name: variables.get(name) for name in (b"RANK", b"WORLD_SIZE")}
-    variables.update({b"RANK": b"%d" % replica.number, b"WORLD_SIZE": b"%d" % replica.count})
     token = _REPLICA.set(replica)
     try:
-        yield
+        with seen_as_rank(replica.number, replica.count):
+            yield
     finally:
         _REPLICA.reset(token)
-        for name, value in before.items():
-            variables.pop(name, None)
-            variables.update({} if value is None else {name: value})
 
 
 class WatchedWorkerInfo:

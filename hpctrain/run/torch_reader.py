@@ -206,7 +206,7 @@ class _NumpyState:
         self._state: Any = None
 
     def get(self) -> Any:
-        bits = np.random.get_bit_generator()
+        bits = np.random.mtrand.get_bit_generator()
         is_known = type(bits) is np.random.MT19937
         memory = ctypes.string_at(bits.ctypes.state_address, self._NUM_BYTES) if is_known else b""
         if not memory or memory != self._memory or self._state[3]:  # a kept normal deviate is stored elsewhere

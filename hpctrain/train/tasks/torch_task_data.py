@@ -1,121 +1,20 @@
-"""The data sets of a task, and their loader. Each micro-batch is collated on its own, so it may be of any type."""
+"""`TaskData`: the training and validation data of a task, each a map-style data set or a stream."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field, replace
-from functools import cached_property
-from itertools import tee
-from typing import Any, Self
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
-from hpctrain.data.batch import Batch
-from hpctrain.data.loader import BatchPlace, Loader
-from hpctrain.data.order import Indices
 from hpctrain.errors import DataError
-from hpctrain.layout.blocks import blocks
 from hpctrain.run.loader import num_samples_of
-from hpctrain.run.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.torch_reader import SampleReader
 from hpctrain.run.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
-
-
-@dataclass(frozen=True)
-class TaskSamples:
-    """Implements `Samples`: a data set of which every rank can read every sample."""
-
-    reader: SampleReader
-    length: int
-    held: None = None
-    sample_shape: tuple[int, ...] = ()  # unknown, like the next: see `SampleSizes`
-    num_outputs: int = 0
-
-    def __len__(self) -> int:
-        return self.length
-
-    @property
-    def amount(self) -> str:
-        """The words before "samples"."""
-        return f"{self.length:,}"
-
-    def mine(self, ids: Indices, share: slice) -> Indices:
-        """The `share` of a global batch."""
-        return ids[share]
-
-    def batch(self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0) -> TaskBatch:
-        """Read these samples now, as one micro-batch."""
-        (data,) = self.reader.read_here(SampleRequest([ids], epoch)) if len(ids) else (None,)
-        return TaskBatch(None, data, ids, global_size, epoch, index, samples=self)
-
-    def first(self, num_samples: int) -> TaskBatch:
-        """The first samples, which are repeated if there are too few."""
-        return self.batch(np.arange(num_samples) % self.length, num_samples)
-
-    @cached_property
-    def example(self) -> TaskBatch:
-        """The first two samples; the first one twice, if there is no other."""
-        return self.first(2)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TaskBatch(Batch):
-    """Its `targets` are the result of the task's `collate`; `inputs` are set just before the forward pass.
-
-    Attributes:
-        parts: if it has been read as several micro-batches, these; it then has no `targets`.
-    """
-
-    samples: TaskSamples
-    parts: Sequence[TaskBatch] = ()
-
-    @property
-    def num_parts(self) -> int:
-        """See `Batch`."""
-        return len(self.parts) or 1
-
-    def split(self, parts: int) -> list[Batch]:
-        """Samples are read again for another division than that of the loader."""
-        if parts == self.num_parts:
-            return [*self.parts] or [self]
-        return [self.of(cut) for cut in blocks(len(self), parts)]
-
-    def of(self, cut: slice) -> TaskBatch:
-        """Some of its samples, which are read again."""
-        return self.samples.batch(self.ids[cut], self.global_size, self.epoch, self.index)
-
-    def placeholder(self, length: int = 2) -> Batch:
-        """Real samples: zeros may not be valid ones."""
-        return replace(self.samples.example, is_placeholder=True)
-
-
-class TaskLoader(Loader):
-    """Reads in this thread or in workers: the user's code draws from the generators of its process."""
-
-    def __init__(self, dataset: TaskSamples, *, num_micro_batches: int, **settings: Any) -> None:
-        """Each batch has so many `parts`."""
-        super().__init__(dataset, prefetch=0, **settings)
-        self._samples, self._number = dataset, num_micro_batches
-
-    def for_training(self) -> Self:
-        """It is the loader of the training data. All ranks."""
-        return self
-
-    def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
-        ahead, current = tee(places)  # workers read ahead
-        requests = (SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch) for place in ahead)
-        with closing(self._samples.reader.read(requests)) as results:
-            for place, collated in zip(current, results, strict=True):
-                data, common = iter(collated), (place.global_size, place.epoch, place.index)
-                parts = [
-                    TaskBatch(None, next(data) if len(ids) else None, ids, *common, samples=self._samples)
-                    for ids in self._parts_of(place)
-                ]
-                yield TaskBatch(None, None, place.ids, *common, samples=self._samples, parts=parts)
-
-    def _parts_of(self, place: BatchPlace) -> list[Indices]:
-        return [place.ids[cut] for cut in blocks(len(place.ids), self._number)]
+from hpctrain.train.tasks.torch_task_samples import TaskSamples
+from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 
 @dataclass(frozen=True)
@@ -146,8 +45,6 @@ class TaskData:
 
         def samples(dataset: Any) -> TaskSamples:
             if is_stream(dataset):
-                from hpctrain.train.tasks.torch_task_stream import TaskStream
-
                 return TaskStream.of(dataset, collate, seed=seed, rank=rank, **options)
             return TaskSamples(SampleReader(dataset, collate, seed=seed, rank=rank, **options), num_samples_of(dataset))
 

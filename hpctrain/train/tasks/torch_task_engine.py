@@ -28,8 +28,8 @@ from hpctrain.run.stateful import seed_generator
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.task import Task, overrides
-from hpctrain.train.tasks.torch_task_data import TaskBatch
 from hpctrain.train.tasks.torch_task_draws import KeyedByLayer, SeededDraws
+from hpctrain.train.tasks.torch_task_samples import TaskBatch
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 

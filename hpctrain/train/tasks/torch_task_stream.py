@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Self
 
 import numpy as np
@@ -22,7 +22,7 @@ from hpctrain.run.run import Run
 from hpctrain.run.torch_checksum import checksum
 from hpctrain.run.torch_reader import Collate, SampleReader
 from hpctrain.run.torch_stream_source import StreamSource, not_the_same, stated_length
-from hpctrain.train.tasks.torch_task_data import TaskBatch, TaskLoader, TaskSamples
+from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskLoader, TaskSamples
 
 UNKNOWN = 2**40
 """The length of a stream that states none."""
@@ -32,7 +32,7 @@ _WHOLE = Replica(0, 1)
 
 
 @dataclass(frozen=True)
-class _Held:
+class _ReadSamples:
     """A map-style data set of samples that have been read, by their ids; any other id gets one of the examples."""
 
     samples: Mapping[int, Any]
@@ -55,14 +55,15 @@ class TaskStream(TaskSamples):
     @classmethod
     def of(cls, dataset: Any, collate: Collate | None, *, seed: int, rank: int, **options: Any) -> TaskStream:
         """Reads the first samples. Raises DataError."""
-        is_divided, common = getattr(dataset, "divided", False) is True, {"seed": seed, "rank": rank}
+        is_divided = getattr(dataset, "divided", False) is True
+        common: dict[str, Any] = {"seed": seed, "rank": rank}
         trial = StreamSource(dataset, _NUM_EXAMPLES, list, None, note=lambda _: None, **common)
         with closing(trial.batches(0, _WHOLE, 0, None)) as batches:
             first = next(batches).data
         trial.rewind()
 
         def holding(samples: Mapping[int, Any]) -> SampleReader:
-            return SampleReader(_Held(samples, first), collate, **common)
+            return SampleReader(_ReadSamples(samples, first), collate, **common)
 
         return cls(
             holding({}),
@@ -97,6 +98,7 @@ class StreamLoader(TaskLoader):
                 "not with training.reproducible: remove its attribute divided, or change these settings"
             )
         self._source: StreamSource | None = None
+        self._note = cache(run.note)  # not again in every evaluation
         self._batches: Generator[LoadedBatch] | None = None
         self._place: dict[str, Any] = {"step": 0, "pass": 0, "batch": 0, "state": None, "ended": None}
         self._num_evaluated = UNKNOWN
@@ -180,7 +182,7 @@ class StreamLoader(TaskLoader):
 
     def _open(self, batch_size: int) -> StreamSource:
         world = self._run.world if self._is_together else None
-        return self._stream.open_source(batch_size, world=world, note=self._run.note)
+        return self._stream.open_source(batch_size, world=world, note=self._note)
 
     def evaluation_length(self, batch_size: int) -> int:
         """It is known once `evaluation` has come to its last batch."""

@@ -43,9 +43,10 @@ from hpctrain.tracing.torch_snapshot import unchanged
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
-from hpctrain.train.tasks.torch_task_data import TaskBatch, TaskData, TaskSamples
+from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import create_module, generators_kept, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:

@@ -29,9 +29,10 @@ from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.task import Callback, Task
 from hpctrain.train.tasks.find_task import check_methods, create_task
-from hpctrain.train.tasks.torch_task_data import TaskData, TaskLoader, TaskSamples
+from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
 from hpctrain.train.tasks.torch_task_model import create_module, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import task_loader
 
 if TYPE_CHECKING:
