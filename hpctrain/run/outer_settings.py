@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpctrain.job.describe import written
+from hpctrain.job.sections.run import Run
 from hpctrain.job.source import JobSource
-from hpctrain.launch.environment import given_settings
+from hpctrain.launch.environment import SETTINGS, given_settings
+from hpctrain.printable import shell_line
 
 _RUNS: dict[str, list[str]] = {}  # for a given directory, those that the runs of this process have named themselves
 
@@ -26,6 +28,13 @@ def outer_settings(own: Sequence[str]) -> list[str]:
         runs.append(named)
     number = runs.index(named) + 1 if named else len(runs)
     return given if number == 1 else [*given, f"run.dir={written(str(Path(directory, f'run-{number}')))}"]
+
+
+def how_to_continue(settings: Run, directory: Path) -> str:
+    """For the user of a script, whose command line takes no settings."""
+    if settings.resume == "auto" and settings.dir:
+        return "the same command"
+    return f"the same command, with {SETTINGS}={shell_line([shell_line([f'run.dir={directory}', 'run.resume=auto'])])}"
 
 
 def _directory(settings: Sequence[str]) -> str:

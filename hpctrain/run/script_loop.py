@@ -18,11 +18,10 @@ import numpy as np
 
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError, Preempted, SettingsError
-from hpctrain.launch.environment import SETTINGS
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.printable import shell_line
 from hpctrain.run.batch_source import BatchSource, Replica, of_all_replicas
+from hpctrain.run.outer_settings import how_to_continue
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
 from hpctrain.run.summary import facts_of_world, summary_of_model
@@ -435,7 +434,6 @@ class ScriptLoop:
             thing for thing in run.tracked.objects.values() if hasattr(thing, "named_parameters")
         ]
         kinds = " and ".join(type(module).__name__ for module in dict.fromkeys(modules))
-        settings = shell_line([shell_line([f"run.dir={run.dir}", "run.resume=auto"])])
         return RunInfo(
             name=run.name,
             run_dir=run.dir,
@@ -448,7 +446,6 @@ class ScriptLoop:
             total_steps=min(filter(None, (total, run.settings.max_steps)), default=0),
             first_step=run.num_steps,
             notes=(),
-            how_to_continue="the same command"
-            + ("" if run.settings.run.resume == "auto" and run.settings.run.dir else f", with {SETTINGS}={settings}"),
+            how_to_continue=how_to_continue(run.settings.run, run.dir),
             **facts_of_world(run.session.world, synchronizer),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,6 +13,7 @@ from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
+from hpctrain.run.outer_settings import how_to_continue
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
 from hpctrain.run.run import Run, write_arrays
@@ -74,7 +76,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
         write_arrays(run.run_dir.preparation, trainer.data.preparation)
     run.describe(record_content(job, asked))
     info = run_info(trainer, (*staged.notes, *trainer.notes, *trainer.data.report, *notes))
-    run.begin(info)
+    run.begin(info if task is None else replace(info, how_to_continue=how_to_continue(job.run, run.dir)))
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
     bubble = find_bubble(trainer.plan, job.parallel, run.timer.passes)

@@ -13,6 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import hpctrain
 from hpctrain.data.order import epoch_order
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.tracing.torch_deferred_init import without_memory
 
 QUIET = ("run.curves=false", "run.progress=none", "training.dtype=float64", "training.batch_size=8")
@@ -363,3 +364,10 @@ def test_weights_in_float64_are_allocated_after_the_division(folder, axis):
     found = fit(task := Wide(), folder, "training.clip_norm=0.5", f"parallel.{axis}=2")
     assert task.num_deferred >= 4
     assert_same(found, plain(Wide()))
+
+
+@pytest.mark.most_ranks(2)
+def test_fit_tells_how_a_script_is_continued(folder):
+    result = hpctrain.fit(Words(), *QUIET, "training.max_steps=1", f"run.dir={folder}")
+    advice = json.loads(RunDir(result.dir).begin.read_text())["how_to_continue"]
+    assert advice == f"the same command, with HPCTRAIN_SETTINGS='run.dir={folder} run.resume=auto'"
