@@ -36,7 +36,7 @@ class Days(torch.utils.data.Dataset):
     """A sample is a day and the next one, each (variables, lat, lon)."""
 
     def __init__(self, weather: xr.Dataset) -> None:
-        self.weather = weather
+        self.weather = weather[["temperature", "humidity"]]  # a store does not keep the order of its variables
 
     def __len__(self) -> int:
         return self.weather.sizes["day"] - 1
@@ -79,5 +79,7 @@ if __name__ == "__main__":
         Forecast(store),
         *("run.dir=runs/forecast", "run.resume=auto", "optimizer.name=adam", "optimizer.lr=0.02"),
         *("training.epochs=100", "training.batch_size=8"),
+        "training.ema=0.9",  # evaluations use the moving average of the weights
+        'training.early_stopping={metric = "test_rmse", patience = 2, min_delta = 0.001}',
         *sys.argv[1:],
     )

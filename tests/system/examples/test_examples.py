@@ -12,10 +12,12 @@ from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from support.run_files import metric_lines, summary
 from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import default_collate
 
 from hpctrain import new
@@ -135,6 +137,33 @@ def test_the_pinn_finds_the_exact_solution(launch: Callable, tmp_path: Path) -> 
     example("pinn")
     assert launch("python", "pinn.py", "training.epochs=100", ranks=2, cwd=tmp_path, timeout=SECONDS).returncode == 0
     assert summary(Path("runs/heat"))["final"]["max_error"] < 0.03
+
+
+@pytest.mark.slow
+def test_fields_with_averaged_weights_and_early_stopping(stop_and_continue: Callable) -> None:
+    fields = example("fields")
+    stop_and_continue("fields.py", ranks=3)
+    weather = fields.xr.load_dataset("weather.zarr", engine="zarr")
+    days = torch.tensor(np.stack([weather.temperature, weather.humidity], 1))
+    area = torch.tensor(np.cos(np.radians(weather.lat.values)), dtype=torch.float32)[:, None]
+    torch.manual_seed(0)
+    model = fields.Forecast().model()
+    optimizer, losses, results = torch.optim.Adam(model.parameters(), 0.02), [], []
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+
+    def loss(model: nn.Module, today: torch.Tensor) -> torch.Tensor:
+        return ((model(days[today]) - days[today + 1]).square() * area).mean() / area.mean()
+
+    best, waited = np.inf, 0
+    while waited < 2:
+        for today in batches(range(99), 8, len(results)):
+            losses.append(descend(optimizer, loss(model, today)))
+            average.update_parameters(model)
+        results.append(loss(average, torch.arange(100, 119)).sqrt().item())
+        best, waited = (results[-1], 0) if results[-1] < best - 0.001 else (best, waited + 1)
+    assert_logged("forecast", loss=losses, test_rmse=results)
+    assert len(results) < 100
+    assert results[-1] < 0.45  # 0.4 is noise
 
 
 @pytest.mark.slow
