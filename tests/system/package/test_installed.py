@@ -160,11 +160,16 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("installed", ["git"], indirect=True)
 @pytest.mark.parametrize("kind", ["task", "loop"])
-def test_a_starting_point_runs_as_it_says(shell, kind):
-    command = shell(f"hpctrain new {kind}").partition("run it with: ")[2]
-    assert "completed: 80 of 80 steps" in shell(command)
+def test_a_starting_point_of_the_wheel_runs_as_it_says(wheel, launch, tmp_path, kind):
+    """With the torch of the tests."""
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path / "site")
+    (tmp_path / "empty").mkdir()
+    how = {"cwd": tmp_path / "empty", "env": {"PYTHONPATH": str(tmp_path / "site")}, "timeout": SECONDS}
+    assert launch("python", "-c", "import hpctrain; print(hpctrain.__file__)", **how).stdout.startswith(str(tmp_path))
+    command = launch("python", "-m", "hpctrain.new", kind, **how).stdout.partition("run it with: ")[2]
+    assert "completed: 80 of 80 steps" in launch("sh", "-c", command, **how).stdout
 
 
 def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):
