@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable, Iterable, Sequence
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -134,8 +133,9 @@ def _export_pretrained(checkpoint: Checkpoint, given: Namespace) -> int:
 
     if find_spec("torch") is None:
         raise InputError('--format pretrained needs torch and transformers: pip install "hpctrain[pretrained]"')
-    exporter = import_module("hpctrain.pretrained.torch_export")  # a plug-in: it stands above this subpackage
-    what = exporter.export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=given.ema)
+    from hpctrain.pretrained.torch_export import export_pretrained
+
+    what = export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=given.ema)
     say(f"{given.file}: {what}, with {describe_weights(checkpoint, ema=given.ema)}")
     return 0
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from hpctrain.errors import DataError
-from hpctrain.pretrained.records import Record
+from hpctrain.pretrained.records import CorpusRecord
 
 Spans = list[tuple[int, int]]
 
 _ROLES = {"human": "user", "gpt": "assistant"}  # of ShareGPT
 
 
-def render_chat(tokenizer: Any, record: Record, chat: list[Any], tools: Any = None) -> tuple[str, Spans]:
+def render_chat(tokenizer: Any, record: CorpusRecord, chat: list[Any], tools: Any = None) -> tuple[str, Spans]:
     """The text, and the characters of each message of the assistant, with its end. Raises DataError."""
     if not tokenizer.chat_template:
         raise DataError(
@@ -56,7 +56,7 @@ def role_of(message: dict[str, Any]) -> Any:
     return _ROLES.get(role, role) if isinstance(role, str) else role
 
 
-def _message(record: Record, message: Any) -> dict[str, Any]:
+def _message(record: CorpusRecord, message: Any) -> dict[str, Any]:
     given = {key: value for key, value in message.items() if value is not None} if isinstance(message, dict) else {}
     role = role_of(given)
     content = given.get("content", given.get("value", "" if "tool_calls" in given else None))

@@ -27,7 +27,7 @@ _UNPACK: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xf
 
 
 @dataclass(frozen=True)
-class Record:
+class CorpusRecord:
     """A line, a row, or a piece of a text.
 
     Attributes:
@@ -83,7 +83,7 @@ def corpus_files(source: str, path: str) -> list[Path]:
     return files
 
 
-def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[list[Record]]:
+def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
@@ -93,7 +93,7 @@ def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[
             if source in ("text", "stdlib") and not by_line:
                 yield from ([piece] for piece in _pieces(file))
                 continue
-            block: list[Record] = []
+            block: list[CorpusRecord] = []
             for record in {"jsonl": _json, "parquet": _parquet, "csv": _csv}.get(source, _lines)(file):
                 block.append(record)
                 if len(block) == _BLOCK_RECORDS:
@@ -132,36 +132,36 @@ def _numbered(file: Path, newline: str | None = None) -> Iterator[tuple[int, str
             yield number, line.removeprefix("\ufeff")  # also where files were joined
 
 
-def _lines(file: Path) -> Iterator[Record]:
+def _lines(file: Path) -> Iterator[CorpusRecord]:
     for number, line in _numbered(file):
         if line.strip():
-            yield Record(f"{file}, line {number}", {"text": line.rstrip("\n")})
+            yield CorpusRecord(f"{file}, line {number}", {"text": line.rstrip("\n")})
 
 
-def _pieces(file: Path) -> Iterator[Record]:
+def _pieces(file: Path) -> Iterator[CorpusRecord]:
     lines: list[str] = []
     length, first = 0, 1
     for number, line in _numbered(file):
         if length >= _BLOCK_CHARACTERS:
-            yield Record(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": False})
+            yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": False})
             lines, length, first = [], 0, number
         lines.append(line)
         length += len(line)
     if lines:
-        yield Record(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
+        yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
 
 
-def _json(file: Path) -> Iterator[Record]:
+def _json(file: Path) -> Iterator[CorpusRecord]:
     lines = ((number, line) for number, line in _numbered(file) if line.strip())
     if (first := next(lines, None)) is None:
         return
     if first[1].lstrip().startswith("[") or first[1].strip() == "{":
         yield from _json_document(file)
     else:
-        yield from (Record(f"{file}, line {number}", line) for number, line in chain([first], lines))
+        yield from (CorpusRecord(f"{file}, line {number}", line) for number, line in chain([first], lines))
 
 
-def _json_document(file: Path) -> Iterator[Record]:
+def _json_document(file: Path) -> Iterator[CorpusRecord]:
     """An array of objects, or indented objects one after the other."""
     text, decoder = "".join(line for _, line in _numbered(file)), json.JSONDecoder()
     is_array = text.lstrip().startswith("[")
@@ -176,20 +176,20 @@ def _json_document(file: Path) -> Iterator[Record]:
             value, position = decoder.raw_decode(text, position)
         except json.JSONDecodeError as error:
             raise DataError(f"{file}, line {error.lineno} is not JSON ({error.msg}): correct it") from None
-        yield Record(f"{file}, line {line}", value if isinstance(value, dict) else json.dumps(value))
+        yield CorpusRecord(f"{file}, line {line}", value if isinstance(value, dict) else json.dumps(value))
     if is_array == (position == len(text)):
         raise DataError(f"{file} is not JSON: its brackets do not match; it may be cut off")
 
 
-def _parquet(file: Path) -> Iterator[Record]:
+def _parquet(file: Path) -> Iterator[CorpusRecord]:
     from pyarrow.parquet import ParquetFile
 
     with ParquetFile(file) as table:
         rows = chain.from_iterable(batch.to_pylist() for batch in table.iter_batches(_BLOCK_RECORDS))
-        yield from (Record(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
+        yield from (CorpusRecord(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _csv(file: Path) -> Iterator[Record]:
+def _csv(file: Path) -> Iterator[CorpusRecord]:
     """The first line has the names, and shows the delimiter."""
     lines = (line for _, line in _numbered(file, newline=""))
     header = next(lines, "")
@@ -201,6 +201,6 @@ def _csv(file: Path) -> Iterator[Record]:
             place = f"{file}, line {rows.line_num}"
             if len(row) != len(names):
                 raise DataError(f"{place} has {len(row)} values, but the first line has {len(names)} names")
-            yield Record(place, {name: cell or None for name, cell in zip(names, row, strict=True)})
+            yield CorpusRecord(place, {name: cell or None for name, cell in zip(names, row, strict=True)})
     except csv.Error as error:
         raise DataError(f"{file}, line {rows.line_num} is not CSV: {error}") from None

@@ -30,7 +30,7 @@ import numpy as np
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.records import Record, reading
+from hpctrain.pretrained.records import CorpusRecord, reading
 from hpctrain.whole_file import read_json_object, why_not_written, write_json
 
 FORMAT = 1
@@ -38,7 +38,7 @@ _FILES = ("tokens.int32", "ends.int64", "labels.int32")
 _HASHED_BYTES = 2**25  # at once, by one rank
 _ABANDONED_SECONDS = 86_400
 
-Encode = Callable[[list[Record]], tuple[list[Any], list[str]]]
+Encode = Callable[[list[CorpusRecord]], tuple[list[Any], list[str]]]
 """The tokens of each record of a block, and their labels, if any."""
 
 
@@ -74,7 +74,13 @@ class Corpus:
 
 
 def tokenised(
-    files: Sequence[Path], blocks: Iterable[list[Record]], encode: Encode, *, key: Any, cache: Path, ranks: RankGroup
+    files: Sequence[Path],
+    blocks: Iterable[list[CorpusRecord]],
+    encode: Encode,
+    *,
+    key: Any,
+    cache: Path,
+    ranks: RankGroup,
 ) -> Corpus:
     """The entry for these files, which is made if there is none. All ranks.
 

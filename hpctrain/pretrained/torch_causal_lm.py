@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.errors import ModelError
 from hpctrain.pretrained.chat import Spans, render_chat, role_of
-from hpctrain.pretrained.records import Record
+from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_text_task import TextTask
 from hpctrain.pretrained.torch_token_loss import token_losses
@@ -83,12 +83,12 @@ class CausalLM(TextTask):
             self.report.append(f"{train.num_dropped:,} records are left out: they have no token to predict in them")
         return self._split(train, test)
 
-    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         text = self._data.text or next((name for name in ("text", "messages", "prompt") if name in first), "text")
         target = self._data.target or ("completion" if text == "prompt" else "")
         return [self._tokens(record, text, target) for record in records], []
 
-    def _tokens(self, record: Record, name: str, target: str) -> np.ndarray:
+    def _tokens(self, record: CorpusRecord, name: str, target: str) -> np.ndarray:
         fields, tokenizer = record.fields(), self.preprocessor
         value = record.field(fields, name, "data.text")
         answer = record.field(fields, target, "data.target") if target else None

@@ -10,7 +10,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.errors import DataError, ModelError
-from hpctrain.pretrained.records import Record
+from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
 from hpctrain.pretrained.torch_task import Classifier
 from hpctrain.pretrained.torch_text_task import TextTask
@@ -53,7 +53,7 @@ class TextClassification(TextTask, Classifier):
             self.report.append(f"{num_full:,} texts reach data.max_tokens={self.max_tokens}, where they are cut")
         return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers))
 
-    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         text = self._data.text or "text"
         target = self._data.target or next((name for name in ("label", "labels", "target") if name in first), "label")
         texts, labels = [], []

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import DataError, ModelError, SettingsError
-from hpctrain.pretrained.records import Record, blocks_of, corpus_files
+from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
 from hpctrain.pretrained.token_cache import Corpus, tokenised
 from hpctrain.pretrained.torch_task import PretrainedTask
 
@@ -31,7 +31,7 @@ class TextTask(PretrainedTask):
             )
         return self._data.max_tokens or min(most, _DEFAULT_TOKENS)
 
-    def _encode(self, records: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+    def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         """See `Encode`. `first`: the fields of the first record of the corpus."""
         raise NotImplementedError
 
@@ -61,7 +61,7 @@ class TextTask(PretrainedTask):
                 raise DataError(f"{path} is empty")
             return [name for name, value in block[0].fields().items() if value is not None]
 
-        def encode(block: list[Record], first: Sequence[str]) -> tuple[list[Any], list[str]]:
+        def encode(block: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
             records, labels = self._encode(block, first)
             known = self.config.get_text_config().vocab_size
             for record, tokens in zip(block, records, strict=True) if len(tokenizer) > known else ():

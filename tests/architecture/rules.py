@@ -61,6 +61,7 @@ MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained"}}  # for export --format pretrained
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.
@@ -111,6 +112,7 @@ def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if module.subpackage in MAY_IMPORT:
             allowed = BASE | MAY_IMPORT[module.subpackage] | {module.subpackage}
+            allowed |= COMMAND_MAY_IMPORT.get(module.name, set())
         elif module.subpackage in BASE:
             allowed = {module.subpackage, "errors", "printable"}
         elif module.name.count(".") > 1 or (module.is_package and module.subpackage):
