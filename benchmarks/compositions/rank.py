@@ -129,8 +129,8 @@ def train(world: World, text: Path, overrides: Sequence[str]) -> Trained:
             agreed = train_step(trainer.engine, synchronizer, batch, job.optimizer.lr, trainer.timer, Votes())
             losses.append(agreed.sums.means()["loss"])
             norms.append(synchronizer.gradient_norm)
-    with synchronizer.consensus():
-        synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
+    with synchronizer.state.consensus():
+        synchronizer.state.weights_sha256()  # raises where ranks hold other bits of the same weights
         named = dict(trainer.engine.model.named_parameters())
         weights = {name: on_host(getattr(its, "value", its)).copy() for name, its in named.items()}
     parts = synchronizer.plan.parts

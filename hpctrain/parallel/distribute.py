@@ -300,12 +300,12 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterat
     with ExitStack() as stack:
         if state:
             stack.enter_context(
-                synchronizer.gathering.entered(partial(state.with_master_weights, rank0_only=rank0_only))
+                synchronizer.state.gathering.entered(partial(state.with_master_weights, rank0_only=rank0_only))
             )
-        stack.enter_context(synchronizer.consensus())
+        stack.enter_context(synchronizer.state.consensus())
         if stage:
             whole = partial(stage.whole, is_wanted=is_wanted)
-            stack.enter_context(synchronizer.gathering.entered(whole))
+            stack.enter_context(synchronizer.state.gathering.entered(whole))
         if state:
             stack.enter_context(state.serving())
         yield

@@ -69,18 +69,18 @@ class MovingAverage:
 
     @contextmanager
     def in_model(self) -> Iterator[None]:
-        """Same as `Synchronizer.consensus`, with the averages in the place of the weights."""
+        """Same as `DistributedState.consensus`, with the averages in the place of the weights."""
         synchronizer = self._synchronizer
         has_averages = any(synchronizer.plan.world.comm.gather_objects(self._averages is not None))
         if not has_averages:
-            with synchronizer.consensus(whole_layers=False):
+            with synchronizer.state.consensus(whole_layers=False):
                 yield
         elif synchronizer.plan.weight_sync.on_demand:  # it gathers them
-            with self._replaced(self._weights(), gathers=False), synchronizer.consensus(whole_layers=False):
+            with self._replaced(self._weights(), gathers=False), synchronizer.state.consensus(whole_layers=False):
                 yield
         else:
             seen = [bucket.weights for bucket in self._buckets]
-            with synchronizer.consensus(whole_layers=False), self._replaced(seen, gathers=not self._is_local):
+            with synchronizer.state.consensus(whole_layers=False), self._replaced(seen, gathers=not self._is_local):
                 yield
 
     @contextmanager
@@ -125,7 +125,7 @@ class MovingAverage:
             for number, names, shape, elements, here in (self._pieces() if averages else ())
             for name in names
         )
-        return [*self._synchronizer.in_whole_model(own)]
+        return [*self._synchronizer.state.in_whole_model(own)]
 
     def load(self, source: StateSource) -> None:
         """From what `segments` gave on any mesh. Raises CheckpointError if an array is missing. Any rank."""

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpctrain.collectives.agreement import DifferentCallsError
-from hpctrain.errors import CommunicationError, HpctrainError, ModelError, SettingsError
-from hpctrain.layout.rank_group import RankGroup
+from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.parallel.checks.verify import Verification
+from hpctrain.parallel.distributed_state import DistributedState
 from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
 from hpctrain.parallel.meetings import Meetings
-from hpctrain.parallel.open_contexts import OpenContexts
-from hpctrain.parallel.partial_state import by_every_name, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
+from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.trainable import (
@@ -67,7 +64,8 @@ class Synchronizer:
         settings: from which the plan was built; None for a plan of the user.
         has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
         unfreezing: of such a module with frozen parameters.
-        gathering: the contexts of `consensus` in which this rank has weights of others.
+        serves_loop: whether a user's code has the model; see `serve_loop`.
+        state: what can be done with the model between steps.
     """
 
     def __init__(
@@ -95,7 +93,6 @@ class Synchronizer:
         self.parts = by_every_name(model, plan.parts)
         self.loop_state: LoopState | None = None
         self.unfreezing: Unfreezing | None = None
-        self.gathering, self._agreeing = OpenContexts(), OpenContexts()
         self.num_steps = 0
         self.gradient_norm, self.measures_norm = math.nan, False
         self.settings: Parallel | None = None
@@ -116,7 +113,7 @@ class Synchronizer:
         self._is_rescaled = False  # whether they are divided by the loss scale, and clipped
         self._loop_gradients: LoopGradients | None = None
         self._num_changes: int | None = None  # of the gradients of the last step, if its norm is not computed yet
-        self._serves_loop = False
+        self.serves_loop = False
         self._is_in_batch = False  # whether `forward_backward` is making its passes
         self._notes: Notes | None = None  # notes received with averages that the model does not have yet
         self._tensor = TensorGradients(plan.axes[plan.parts_axis], trainable, plan.parts, plan.parts_axis)
@@ -125,6 +122,7 @@ class Synchronizer:
         for array in trainable.untrained():
             plan.axes["data"].broadcast(array)
         self._tied = TiedWeights(plan.world, plan.axes, [name for name, _ in model.named_parameters()], trainable)
+        self.state = DistributedState(self, self._tied)
         with plan.weight_sync.materialized() if self._tied.names else nullcontext():
             self._tied.check(has_replicas=plan.weight_sync.has_replicas)
         # whether gradients of tied weights are added before the mean over replicas
@@ -182,7 +180,7 @@ class Synchronizer:
 
     def serve_loop(self, model: Any) -> None:
         """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""
-        self._serves_loop = True
+        self.serves_loop = True
         self._loop_gradients = self._trainable.serve_loop(model, self, are_whole=self._read_gradients)
 
     @property
@@ -465,10 +463,6 @@ class Synchronizer:
         if self.loop_state:
             self.loop_state.end_step(number)
 
-    def local(self) -> AbstractContextManager[object]:
-        """Context in which optimizers have only what this rank has, as in a step."""
-        return self.loop_state.local() if self.loop_state else nullcontext()
-
     def means(self) -> Sequence[Any]:
         """For each bucket, the mean gradient of what this rank updates, averaged now if need be: 1-D. All ranks."""
         if not self._to_step:
@@ -495,7 +489,7 @@ class Synchronizer:
         left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
         left_scale = 1.0 if left is None else float(left)
         if not (self._clip_norm or precision.scales or self.measures_norm):
-            if self._serves_loop and self._has_unused_means:
+            if self.serves_loop and self._has_unused_means:
                 self._prepare_norm(optimizer, left_scale, is_scaled=left is not None)
             return True
         norm = scale_down(self.plan, gradients, self._counted(gradients), self._clip_norm, left_scale)
@@ -571,119 +565,11 @@ class Synchronizer:
                 self._trainable.use_up_gradients()
         self.num_steps += number == 0
 
-    @contextmanager
-    def consensus(self, *, whole_layers: bool = True) -> Iterator[None]:
-        """Context in which every rank has the same model, bit for bit: the current result of training. All ranks.
-
-        Afterwards, ranks with their own weights and buffers have these again.
-        """
-        with (
-            self._agreeing.entered(self._agreed),
-            self.gathering.entered(self.plan.weight_sync.materialized),
-            self.gathering.entered(self.layers.whole if self.layers and whole_layers else nullcontext),
-        ):
-            yield
-
-    @contextmanager
-    def settled(self) -> Iterator[None]:
-        """Context in which each rank has its part of the common model, with the changes of the loop. All ranks.
-
-        It may be inside `consensus`.
-        """
-        with self.gathering.left(), self._with_plain_layers("hpctrain.state_dict()"), self._settled():
-            yield
-
-    def _with_plain_layers(self, action: str) -> AbstractContextManager[object]:
-        return self.layers.stepping(action) if self.layers else nullcontext()
-
-    @contextmanager
-    def _settled(self) -> Iterator[None]:
-        self._take_in_weights()
-        with nullcontext() if self._agreeing else self._agreed():
-            yield
-
-    @contextmanager
-    def loading(self) -> Iterator[None]:
-        """Context in which ranks may replace their parts of the state; the strategy starts again from it. All ranks."""
-        with self.gathering.left(), self._agreeing.left(), self._with_plain_layers("hpctrain.load_state_dict()"):
-            with self._settled():
-                self.plan.world.comm.idle_barrier()  # no rank reads shared memory any more
-            yield
-            self.plan.weight_sync.start_again()
-            self.plan.world.comm.idle_barrier()
-
-    def _take_in_weights(self) -> None:
-        self._trainable.take_in_weights()
-        if self.plan.execution_mode.together and not self.plan.weight_sync.has_replicas:
-            self.plan.weight_sync.before_step()  # ranks may have changed weights in shared memory
-
-    @contextmanager
-    def _agreed(self) -> Iterator[None]:
-        """Same as `consensus`, but each rank has only its own part."""
-        with self.plan.weight_sync.consensus(), self._trainable.agreed_buffers():
-            yield
-
-    @contextmanager
-    def full_state(self) -> Iterator[Iterable[Segment]]:
-        """The part of the current training state on this rank; together ranks have all of it. All ranks.
-
-        If each rank has its own optimizer state, it is that of rank 0. Read it inside the context.
-        """
-        with self.settled() if self._serves_loop else self._agreed(), self._stored():
-            yield self.whole_segments()
-
-    @contextmanager
-    def own_state(self) -> Iterator[None]:
-        """Context in which `replica` and the state of the plan can be read. All ranks."""
-        if self._serves_loop and self.plan.weight_sync.has_replicas:
-            with self.gathering.left(), self._agreeing.left(), self._with_plain_layers("a checkpoint"), self._stored():
-                self._take_in_weights()
-                yield
-        else:
-            yield
-
-    def _stored(self) -> AbstractContextManager[object]:
-        return self.loop_state.stored() if self.loop_state else nullcontext()
-
-    def whole_segments(self) -> Iterator[Segment]:
-        """What `full_state` yields, in that context or in `settled`."""
-        return in_whole_arrays(self._segments(), self.parts)
-
-    def in_whole_model(self, segments: Iterable[Segment]) -> Iterator[Segment]:
-        """Segments of this rank's arrays as those of the whole model, without copies of tied weights."""
-        return in_whole_arrays((x for x in segments if not self.is_counted_elsewhere(x.name)), self.parts)
-
-    def is_counted_elsewhere(self, name: str) -> bool:
-        """Whether an array of the state belongs to tied weights that an earlier stage updates."""
-        return is_of(self._tied.counted_elsewhere, name)
-
-    def _segments(self) -> Iterator[Segment]:
-        """Same as `full_state`, with the arrays of the model on this rank."""
-        has_optimizer = self.plan.axes["data"].rank == 0 or not self.plan.weight_sync.has_replicas
-        of_model = (its for its in self._trainable.state.segments() if has_optimizer or its.kind == "model")
-        segments = chain(of_model, self.plan.weight_sync.optimizer_state())
-        return (its for its in segments if not self.is_counted_elsewhere(its.name))
-
-    def load_full_state(self, source: StateSource) -> None:
-        """Load model and optimizers from `source`, which may have been written by any number of ranks. All ranks.
-
-        Raises CheckpointError, on every rank, if it is of another model or optimizer.
-        """
-        world = self.plan.world
-        with self.loading() if self._serves_loop else nullcontext(), self._stored():
-            own = of_rank(source, self.parts, self.plan.axes["pipeline"], self._trainable)
-            # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
-            RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
-
-    def _load(self, source: StateSource) -> None:
-        self._trainable.state.load(source)
-        self.plan.weight_sync.load_optimizer_state(source)
-
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
         if self.meetings:
             self.meetings.close()
-        with self._with_plain_layers("hpctrain.close()"):
+        with self.state.with_plain_layers("hpctrain.close()"):
             self._close()
 
     def _close(self) -> None:
@@ -692,11 +578,8 @@ class Synchronizer:
         self._clear_up()
         if any(self.plan.world.comm.gather_objects(self._passes > 0)):
             self.drop_step()  # its gradients may still be in transfer
-        with self.local():
-            with self._settled():
-                of_stage = with_tied(self._segments(), self._tied, self.plan.world)
-                state = WholeState(self.plan.axes["data"], of_stage)
-            self._trainable.close(state)
+        with self.state.local():
+            self._trainable.close(self.state.of_stage())
         if self.loop_state:
             self.loop_state.close()
         for handle in filter(None, (*self._handles, self.unfreezing)):
@@ -706,27 +589,3 @@ class Synchronizer:
         if self.loop_state:
             self.loop_state.join_stages()
         self.plan.close()
-
-    def weights_sha256(self) -> str:
-        """The hash of all weights and their names; it does not depend on how ranks divide them.
-
-        All ranks, in `consensus`.
-
-        Raises CommunicationError, on every rank, if ranks have different weights.
-        """
-        with self._with_plain_layers("the end of the run"), self._stored():
-            if name := self._tied.differing():
-                raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
-            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
-            return sha256(self.plan.world.comm, [*in_whole_arrays(weights, self.plan.parts)])
-
-    def num_weights(self) -> int:
-        """Number of trained weights of the whole model. All ranks."""
-        trained = {*chain(*self.plan.axes["pipeline"].comm.gather_objects(self.trained))}
-        return self._tied.num_weights() + num_elsewhere(
-            {name: its for name, its in self.plan.parts.items() if name in trained}
-        )
-
-    def replica(self) -> Iterable[Segment]:
-        """State of model and optimizer that only this rank has; else nothing."""
-        return self._trainable.state.segments() if self.plan.weight_sync.has_replicas else ()

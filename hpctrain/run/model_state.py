@@ -51,9 +51,9 @@ class ModelState:
         """
         synchronizer = self.synchronizer
         weights = [f"model/{name}" for name in synchronizer.trained]
-        with synchronizer.own_state():
+        with synchronizer.state.own_state():
             yield self._snapshot(self._own_segments(), [f"{self._own_kind}/{name}" for name in weights])
-        with synchronizer.full_state() as segments:
+        with synchronizer.state.full_state() as segments:
             yield self._snapshot(segments, weights)
 
     def _snapshot(self, segments: Iterable[Segment], weights: Iterable[str]) -> CheckpointSnapshot:
@@ -68,7 +68,7 @@ class ModelState:
     def _own_segments(self) -> Iterator[Segment]:
         for name, array in self.synchronizer.plan.state().items():
             yield Segment(f"{self._own_kind}/strategy/{name}", array.shape, 0, array)
-        for segment in self.synchronizer.replica():
+        for segment in self.synchronizer.state.replica():
             yield replace(segment, name=f"{self._own_kind}/{segment.name}")
 
     def load(self, checkpoint: Checkpoint, layout: Mapping[str, Any]) -> tuple[str, ...]:
@@ -81,22 +81,22 @@ class ModelState:
         synchronizer, now = self.synchronizer, self.layout()
         common = ArraysBelow(checkpoint, self.prefix)
         if not any(name.startswith("rank-") for name in common.arrays):
-            synchronizer.load_full_state(common)
+            synchronizer.state.load_full_state(common)
             return ()
         if any(layout.get(key, "") != now[key] for key in ("world_size", "strategy", "cut")):
-            synchronizer.load_full_state(common)
+            synchronizer.state.load_full_state(common)
             return (
                 f"continues from the model alone: the state of single ranks ({layout.get('world_size')} ranks, "
                 f"{layout.get('strategy')}) does not fit {now['world_size']} ranks with {now['strategy']}"
                 + (", each with its part of the model" if now["cut"] else ""),
             )
         if layout.get("nodes", []) != now["nodes"]:
-            synchronizer.load_full_state(common)
+            synchronizer.state.load_full_state(common)
             return (
                 "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
             )
         plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/")
-        synchronizer.load_full_state(own if plan.weight_sync.has_replicas else common)
+        synchronizer.state.load_full_state(own if plan.weight_sync.has_replicas else common)
         kept = [name for name in own.arrays if name.startswith("strategy/")]
         plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept})
         if any("/strategy/weight_sync/" in name for name in common.arrays) and not plan.weight_sync.state():

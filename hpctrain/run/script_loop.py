@@ -132,7 +132,7 @@ class ScriptLoop:
         """Loading the states may have drawn random numbers."""
         if not self._has_stepped:
             self.run.tracked.restore_generators()
-            self._num_weights = sum(one.num_weights() for one in dict.fromkeys(self._synchronizers()))
+            self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self._synchronizers()))
         self.run.timer.end_step()
 
     # Epochs and batches

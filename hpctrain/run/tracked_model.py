@@ -62,7 +62,7 @@ class TrackedModel:
         from hpctrain.parallel.adapters.torch_hidden_state import visible
         from hpctrain.parallel.loop_state.torch_whole_model import has_extra_state
 
-        with self.synchronizer.local():
+        with self.synchronizer.state.local():
             states = [(key, state) for optimizer in self.optimizers for key, state in optimizer.state.items()]
         return not any(map(has_extra_state, self.module.modules())) and all(
             torch.is_tensor(key)

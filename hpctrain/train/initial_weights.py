@@ -57,7 +57,7 @@ def load_initial_weights(settings: Training, synchronizer: Synchronizer, module:
         given, description = _open(path, world.comm, ranks)
     except CheckpointError as error:
         raise SettingsError(f"training.initial_weights: {error}") from None
-    with synchronizer.full_state() as segments:
+    with synchronizer.state.full_state() as segments:
         own = {one.name.removeprefix("model/"): one for one in segments if one.kind == "model"}
         kinds = {name: ArrayKind(one.global_shape, OnHost(one.values).dtype.name) for name, one in own.items()}
         expected = {name: kind for of_rank in ranks.gather(kinds) for name, kind in of_rank.items()}
@@ -75,7 +75,7 @@ def load_initial_weights(settings: Training, synchronizer: Synchronizer, module:
     new = [name for name in expected if is_new(name) and name not in given]
     given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
     _check_fit(path, given, expected)
-    synchronizer.load_full_state(_Converted(given, expected))
+    synchronizer.state.load_full_state(_Converted(given, expected))
     return f"starts from {description}" + f"; new: {_some(new)}" * bool(new)
 
 

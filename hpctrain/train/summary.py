@@ -14,7 +14,7 @@ from hpctrain.train.trainer import Trainer
 
 def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
     """The facts about a run that are known before its first step. `notes` are for the user. All ranks."""
-    run, num_weights = trainer.run, trainer.synchronizer.num_weights()
+    run, num_weights = trainer.run, trainer.synchronizer.state.num_weights()
     return RunInfo(
         name=run.name,
         run_dir=run.dir,

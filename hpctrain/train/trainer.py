@@ -200,10 +200,10 @@ class Trainer:
                 stopped = True
                 self._note_stop()
             if not self.average:
-                self.weights_sha256 = self.synchronizer.weights_sha256()
+                self.weights_sha256 = self.synchronizer.state.weights_sha256()
         if self.average:
-            with self.synchronizer.consensus(whole_layers=False):
-                self.weights_sha256 = self.synchronizer.weights_sha256()
+            with self.synchronizer.state.consensus(whole_layers=False):
+                self.weights_sha256 = self.synchronizer.state.weights_sha256()
         if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
@@ -428,7 +428,7 @@ class Trainer:
         return stops
 
     def _evaluated_weights(self) -> AbstractContextManager[None]:
-        return self.average.in_model() if self.average else self.synchronizer.consensus(whole_layers=False)
+        return self.average.in_model() if self.average else self.synchronizer.state.consensus(whole_layers=False)
 
     def _judge(self) -> None:
         """Draw the conclusions from an evaluation. All ranks.

@@ -27,7 +27,7 @@ class SavedState:
     @classmethod
     def of(cls, group: Group, synchronizer: Synchronizer) -> SavedState:
         """All ranks."""
-        with synchronizer.full_state() as segments:
+        with synchronizer.state.full_state() as segments:
             values = {name: np.array(array) for name, array in full_state(group.comm, segments)}
         return cls(group.comm.gather_objects(values)[0])
 

@@ -63,7 +63,7 @@ class Unfreezing:
             return False
         synchronizer = self._synchronizer
         is_in_pass = is_transformed() or torch._C._current_graph_task_id() != -1
-        if is_in_pass or synchronizer.gathering or not isinstance(synchronizer.join_hooks, EvenSteps):
+        if is_in_pass or synchronizer.state.gathering or not isinstance(synchronizer.join_hooks, EvenSteps):
             return False
         trained = {
             p for optimizer in synchronizer.optimizers for group in optimizer.param_groups for p in group["params"]

@@ -36,8 +36,8 @@ class NnStateDict:
     def _whole_kinds(self) -> dict[str, tuple[tuple[int, ...], str]]:
         """Shape and dtype of each array, by its name in a checkpoint."""
         if self._synchronizer:
-            with self._synchronizer.settled():
-                weights = [*self._synchronizer.in_whole_model(self._synchronizer.trainable.state.weights())]
+            with self._synchronizer.state.settled():
+                weights = [*self._synchronizer.state.in_whole_model(self._synchronizer.trainable.state.weights())]
                 own = {array.name: (array.global_shape, array.values.dtype.name) for array in weights}
             gathered = self._synchronizer.plan.world.comm.gather_objects(own)
             found = {name: kind for of_rank in gathered for name, kind in of_rank.items()}
@@ -53,8 +53,8 @@ class NnStateDict:
     def gather(self) -> tuple[Any, list[Any]]:
         """NumPy arrays, also for CuPy."""
         if self._synchronizer:
-            with self._synchronizer.settled():
-                segments = self._wanted(self._synchronizer.whole_segments())
+            with self._synchronizer.state.settled():
+                segments = self._wanted(self._synchronizer.state.whole_segments())
                 arrays = WholeState(self._synchronizer.plan.world, segments).values
         else:
             own = {f"model/{name}": parameter.value for name, parameter in self._model.named_parameters()}
@@ -98,8 +98,8 @@ class NnStateDict:
     def load(self) -> None:
         """Writes into the existing arrays."""
         if self._synchronizer:
-            with self._synchronizer.loading():
-                self._synchronizer.load_full_state(GivenState(self._given))
+            with self._synchronizer.state.loading():
+                self._synchronizer.state.load_full_state(GivenState(self._given))
             return
         for name, parameter in self._model.named_parameters():
             library_of(parameter.value).from_host(self._given[f"model/{name}"], parameter.value)

@@ -44,7 +44,7 @@ class WholeModel:
         self._tensors = dict(persistent_tensors(model))
         self.names = {tensor: name for name, tensor in reversed(self._tensors.items())}
         self.optimizers = synchronizer.optimizers
-        with synchronizer.settled(), plain():
+        with synchronizer.state.settled(), plain():
             kinds = self._merged({s.name: (s.global_shape, s.values.dtype) for s in self._segments()})
         self.likes = {
             self._tensors[name.removeprefix("model/")]: torch.empty(shape, dtype=dtype, device="meta")
@@ -52,7 +52,7 @@ class WholeModel:
         }
 
     def _segments(self) -> Iterable[Segment]:
-        return self._synchronizer.in_whole_model(self._state.tensors(with_untrained=self._is_first))
+        return self._synchronizer.state.in_whole_model(self._state.tensors(with_untrained=self._is_first))
 
     def _merged(self, own: Mapping[Any, Any]) -> dict[Any, Any]:
         """The entries of all ranks, each from the first that has it."""
@@ -87,7 +87,7 @@ class WholeModel:
     ) -> dict[torch.Tensor, torch.Tensor]:
         """A whole copy of each of these parameters and buffers, in host memory."""
         tensors = {f"model/{name}": tensor for name, tensor in self._tensors.items() if tensor in wanted}
-        with self._synchronizer.settled(), plain():
+        with self._synchronizer.state.settled(), plain():
             segments = (segment for segment in self._segments() if segment.name in tensors)
             gathered = self._gather(segments, is_wanted=not (rank0_only and self._world.rank))
         return {tensors[name]: values for name, values in gathered.items()}
@@ -105,7 +105,11 @@ class WholeModel:
     def optimizer_state(self, optimizer: torch.optim.Optimizer, *, is_wanted: bool = True) -> OptimizerState:
         """A whole copy of its state, in host memory, if it `is_wanted` here."""
         synchronizer = self._synchronizer
-        with nullcontext() if synchronizer.gathering else synchronizer.settled(), synchronizer.local(), plain():
+        with (
+            nullcontext() if synchronizer.state.gathering else synchronizer.state.settled(),
+            synchronizer.state.local(),
+            plain(),
+        ):
             segments = [*self._state.divided(self.optimizers.index(optimizer))]
             segments += synchronizer.plan.weight_sync.optimizer_state()
             others: dict[tuple[str, Any], Any] = {}  # by parameter and kind; by "" and key if of no parameter
@@ -117,9 +121,9 @@ class WholeModel:
                 for kind, value in visible(values).items() if name else ():
                     if is_array(value) and isinstance(kind, str) and "/" not in kind:
                         segments.append(Segment(f"optimizer/{name}/{kind}", tuple(value.shape), 0, value))
-                    elif not synchronizer.is_counted_elsewhere(name):
+                    elif not synchronizer.state.is_counted_elsewhere(name):
                         others[name, kind] = copied(value, "cpu")
-            gathered = self._gather(synchronizer.in_whole_model(segments), is_wanted=is_wanted)
+            gathered = self._gather(synchronizer.state.in_whole_model(segments), is_wanted=is_wanted)
         found = {tuple(name.removeprefix("optimizer/").rsplit("/", 1)): value for name, value in gathered.items()}
         state: OptimizerState = defaultdict(dict)
         for (name, kind), value in (found | self._merged(others)).items():
@@ -132,7 +136,7 @@ class WholeModel:
     ) -> None:
         """Keep this rank's part of these whole tensors, and of the whole states of optimizers."""
         synchronizer = self._synchronizer
-        with synchronizer.loading(), synchronizer.local(), plain():
+        with synchronizer.state.loading(), synchronizer.state.local(), plain():
             own = {tensor: name for name, tensor in self._state.named_tensors()}
             self._state.assign({own[t]: self._part(own[t], values) for t, values in weights.items() if t in own})
             for tensor in filter(weights.__contains__, self.names):

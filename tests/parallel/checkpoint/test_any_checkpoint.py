@@ -101,15 +101,15 @@ def some_steps(group: Group, job: TorchJob | NnJob, way: str, bucket_bytes: int,
     )
     if first:
         checkpoint = read(folder / f"step-{first:08d}", group.comm)
-        synchronizer.load_full_state(checkpoint)
+        synchronizer.state.load_full_state(checkpoint)
         weights = [(name, checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")]
-        with synchronizer.consensus():
-            assert synchronizer.weights_sha256() == sha256(
+        with synchronizer.state.consensus():
+            assert synchronizer.state.weights_sha256() == sha256(
                 Solo(), [Segment(name, its.shape, 0, its) for name, its in weights]
             )
     for number in range(first, first + STEPS):
         job.step(number, block(SAMPLES, group.size, group.rank), group.size)
-    with synchronizer.full_state() as segments:
+    with synchronizer.state.full_state() as segments:
         save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
 
 
@@ -233,8 +233,8 @@ def test_compression_errors_of_nodes_are_kept_only_on_the_same_nodes(
         trainer = make_trainer(here, repository, folder / name, [f"parallel.compression={compression}"], steps)
         notes = resume(trainer, read(saved, placed.comm)) if resumes else ()
         trainer.fit()
-        with trainer.synchronizer.consensus():
-            found = trainer.synchronizer.weights_sha256()  # raises if ranks differ
+        with trainer.synchronizer.state.consensus():
+            found = trainer.synchronizer.state.weights_sha256()  # raises if ranks differ
         trainer.plan.close()
         placed.close()
         return found, notes

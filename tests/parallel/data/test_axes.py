@@ -100,7 +100,7 @@ def train(engine: Engine, plan: Plan, line: int, clip_norm: float) -> dict[str, 
         batch = Batch(inputs[mine], targets[mine], np.arange(SAMPLES)[mine], SAMPLES, 0, step)
         assert train_step(engine, synchronizer, batch, 0.1, timer, Votes()).is_finite
     assert all("compares nothing" in text for text in told)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         return {name: array.copy() for name, array in weights_of(engine).items()}
 
 

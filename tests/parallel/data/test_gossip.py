@@ -112,7 +112,7 @@ class Run:
         return self.synchronizer.plan.weight_sync.report()["mixing"]
 
     def distance(self) -> float:
-        with self.synchronizer.consensus():
+        with self.synchronizer.state.consensus():
             pass
         return self.synchronizer.plan.weight_sync.metrics()["consensus_distance"]
 
@@ -166,7 +166,7 @@ def test_weights_that_travel_while_the_next_step_is_made(group: Group) -> None:
             world.put(world.replicas + difference)
             difference = matrix @ world.replicas - world.replicas
         check(run.weights, world.replicas[group.rank])
-        with run.synchronizer.consensus():
+        with run.synchronizer.state.consensus():
             check(run.weights, world.replicas.mean(0))
 
 
@@ -223,7 +223,7 @@ def test_push_sum_on_a_directed_graph(group: Group, tmp_path: Path, optimizer: s
         weights = mixed @ weights
         world.put(numerators / weights)
     check(run.weights, world.replicas[group.rank])
-    with run.synchronizer.consensus():
+    with run.synchronizer.state.consensus():
         check(run.weights, numerators.mean(0))
 
 
@@ -232,7 +232,7 @@ def test_push_sum_comes_to_the_mean_where_plain_mixing_would_not(group: Group, t
     file = written(group, tmp_path, matrix)
     run = Run(group, "sgd", gossip="push_sum", mixing_matrix=file).steps(0)
     apart = everybody(group, run.weights)
-    with run.synchronizer.consensus():
+    with run.synchronizer.state.consensus():
         target = run.weights.clone()
     for parameters in run.optimizer.param_groups:
         parameters["lr"] = 0.0
@@ -304,7 +304,7 @@ def test_consensus_is_the_mean_and_says_how_far_ranks_are_apart(group: Group) ->
     run = Run(group, "adam", topology="star").steps(*range(4))
     own = run.weights.clone()
     all_own = everybody(group, own)
-    with run.synchronizer.consensus():
+    with run.synchronizer.state.consensus():
         check(run.weights, all_own.mean(0))
         assert len(set(group.comm.gather_objects(run.weights.numpy().tobytes()))) == 1
     assert torch.equal(run.weights, own)

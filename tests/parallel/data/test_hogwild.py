@@ -131,7 +131,7 @@ def test_it_learns_and_counts_what_was_late(nodes: Group, locking: str) -> None:
         for step in range(first, first + steps):
             time.sleep(0.003 * ((step + nodes.rank) % 3 == 0))
             step_on_its_part(model, optimizer, nodes, step)
-        with synchronizer.consensus():
+        with synchronizer.state.consensus():
             weights = nodes.comm.gather_objects(flat(model).numpy().tobytes())
             assert len(set(weights)) == 1
             after = np.mean([float(loss_of(model, *learnable_batch(step)).detach()) for step in range(20)])
@@ -155,7 +155,7 @@ def test_under_locks_the_weights_are_the_sum_of_all_changes(nodes: Group) -> Non
         for parameter in model.parameters():
             parameter.grad = torch.full_like(parameter, -(1.0 + nodes.rank))
         optimizer.step()
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         expected = steps * sum(range(1, nodes.size + 1))
         assert torch.equal(flat(model), torch.full_like(flat(model), expected))
 
@@ -170,7 +170,7 @@ def test_what_rounding_takes_from_copies_is_not_taken_from_the_weights(nodes: Gr
     for gradients in ((2**-8, -(2**-7)), (), ()):
         model.weight.grad = torch.full_like(model.weight, dict(enumerate(gradients)).get(nodes.rank, 0.0))
         optimizer.step()
-        with synchronizer.consensus():
+        with synchronizer.state.consensus():
             assert torch.equal(model.weight, torch.ones_like(model.weight))
 
 
@@ -190,7 +190,7 @@ def test_a_rank_that_is_alone_makes_its_own_steps(group: Group) -> None:
         if group.rank == 0:
             loss_of(model, *learnable_batch(step)).backward()
         optimizers[1].step()
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         torch.testing.assert_close(flat(model), flat(oracle), rtol=1e-9, atol=1e-12)
 
 
@@ -208,7 +208,7 @@ def test_a_rank_that_is_stopped_holds_up_nobody(group: Group) -> None:
     took = group.comm.gather_objects(time.monotonic() - started)
     assert took[0] > pause
     assert all(seconds < pause for seconds in took[1:])
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         assert plan.weight_sync.report()["staleness"]["max"] >= (steps - 2) * (group.size - 1)
 
 

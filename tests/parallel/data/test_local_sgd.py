@@ -188,7 +188,7 @@ def test_averages_that_travel_while_the_next_step_is_made(group: Group, sync_eve
             world.put(world.replicas + left.mean(0) - left)
         left = world.replicas if (step + 1) % sync_every == 0 else None
     check(group, model, world.replicas[group.rank])
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         check(group, model, world.replicas.mean(0))
 
 
@@ -211,7 +211,7 @@ def test_the_anchor_of_an_overlapped_average_moves_as_any(group: Group) -> None:
             world.put(now)
         left = HALVES[step % 2], world.replicas
     check(group, model, world.replicas[group.rank])
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         assert alike(group, model)
 
 
@@ -219,7 +219,7 @@ def test_consensus_is_the_mean_and_says_how_far_ranks_are_apart(group: Group) ->
     model, synchronizer = train(group, 5, strategy="diloco", sync_every=3)
     own = flat(model).clone()
     everybody = torch.stack([torch.from_numpy(its) for its in group.comm.gather_objects(own.numpy())])
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         torch.testing.assert_close(flat(model), everybody.mean(0), rtol=1e-12, atol=1e-13)
         assert alike(group, model)
     assert torch.equal(flat(model), own)
@@ -286,7 +286,7 @@ def test_weights_that_the_host_must_copy(group: Group) -> None:
         step_of(model, optimizer, step)
     assert torch.equal(flat(model), flat(whole))
     assert not torch.equal(flat(model), flat(make_model().bfloat16()))
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         everybody = group.comm.gather_objects(flat(model).float().numpy().tobytes())
     assert len(set(everybody)) == 1
 

@@ -142,7 +142,7 @@ def test_parameters_without_a_gradient_are_left_alone(group: Group, consistency:
     before = [its.detach().clone() for its in model[0].parameters()]
     model[0].bias.requires_grad_(False)
     step_on_its_part(model, optimizer, plan.num_readers, group.rank, 0)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         assert torch.equal(unused.detach(), torch.ones(9, dtype=torch.float64))
         assert [torch.equal(*its) for its in zip(model[0].parameters(), before, strict=True)] == [False, True]
 
@@ -190,7 +190,7 @@ def test_layers_of_our_own(group: Group, keys: str) -> None:
         plan = Plan.build(group, model, its, Parallel(strategy="parameter_server", num_servers=number, keys=keys))
         synchronizer = Synchronizer(plan, model, its, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         if saved:
-            synchronizer.load_full_state(saved)
+            synchronizer.state.load_full_state(saved)
         train_layers(model, its, steps, mine, scale)
         assert not any(np.size(array) for name, array in its.state_dict().items() if name != "step")  # servers keep it
         saved = SavedState.of(group, synchronizer)
@@ -264,7 +264,7 @@ def test_errors_of_compression_and_state_go_on_where_they_were(group: Group) -> 
     errors = {name: np.array(array) for name, array in synchronizer.plan.state().items()}
     saved = SavedState.of(group, synchronizer)
     second, optimizer, synchronizer = make()
-    synchronizer.load_full_state(saved)
+    synchronizer.state.load_full_state(saved)
     synchronizer.plan.load_state(errors)
     steps(second, optimizer, range(2, 5))
     for found, expected in zip(second.parameters(), whole.parameters(), strict=True):
@@ -284,7 +284,7 @@ def test_state_goes_on_with_other_servers_and_without(group: Group, optimizer_na
         plan = Plan.build(group, model, optimizer, Parallel(**settings), bucket_bytes=300)
         synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=0.0, warn=pytest.fail)
         if saved:
-            synchronizer.load_full_state(saved)
+            synchronizer.state.load_full_state(saved)
         for _ in range(2 if settings["strategy"] == "parameter_server" else 1):
             step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
             step += 1
@@ -345,7 +345,7 @@ def test_asynchronous_steps_learn_and_the_bound_holds(group: Group, settings: di
             for step in range(first, first + steps):
                 time.sleep(0.004 * ((step + group.rank) % 3 == 0))
                 step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-            with synchronizer.consensus():
+            with synchronizer.state.consensus():
                 assert loss_everywhere(group, model) < before
         staleness = plan.weight_sync.report()["staleness"]
         num_updates = 2 * steps * plan.num_readers * placement["num_servers"]
@@ -365,7 +365,7 @@ def test_one_worker_makes_the_steps_of_one_process(group: Group) -> None:
     model, optimizer, plan, synchronizer = make_asynchronous(group, lr=0.1, momentum=0.9, **settings)
     for step in range(4):
         step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         check_equal(group, model, serial_weights("sgd", 4))
 
 
@@ -377,7 +377,7 @@ def test_each_worker_clips_its_own_gradient(group: Group) -> None:
     synchronizer = Synchronizer(plan, model, optimizer, read_gradients=False, clip_norm=1e-3, warn=pytest.fail)
     before = torch.cat([parameter.detach().reshape(-1).clone() for parameter in model.parameters()])
     step_on_its_part(model, optimizer, plan.num_readers, group.rank, 0)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         moved = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()]) - before
     assert 0 < float(moved.norm()) <= 1e-3 * group.size * (1 + 1e-9)
 
@@ -403,7 +403,7 @@ def test_every_push_is_applied_once(group: Group, compression: str) -> None:
         model.bias.grad = torch.zeros(40, dtype=torch.float64)
         model.weight.grad = torch.full((40, 64), 1.0 + group.rank, dtype=torch.float64)
         optimizer.step()
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         moved = (before - model.weight.detach()).numpy()
     meant = steps * sum(1.0 + rank for rank in range(group.size))
     if compression == "top_k":  # what is still owed is less than three gradients
@@ -430,7 +430,7 @@ def test_a_worker_that_is_stopped_holds_up_nobody(group: Group, dedicated: bool)
     assert took[0] > pause
     others = [took[worker] for worker in range(1, plan.num_readers)]
     assert all(seconds < pause for seconds in others)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         staleness = plan.weight_sync.report()["staleness"]
     assert staleness["max"] >= (steps - 2) * (plan.num_readers - 1)
     assert staleness["in_clocks"]["max"] >= steps - 3 or plan.num_readers == 1
@@ -445,7 +445,7 @@ def test_a_step_that_is_skipped_holds_up_nobody(group: Group) -> None:
             synchronizer.drop_step()
         else:
             step_on_its_part(model, optimizer, plan.num_readers, group.rank, step)
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         assert sum(plan.weight_sync.report()["staleness"]["histogram"]) == 4 * (group.size - 1)
 
 

@@ -70,7 +70,7 @@ def serial(optimizer_name: str, steps: int, clip: float = 0.0) -> tuple[torch.nn
 
 
 def check_equal(synchronizer: Synchronizer, model: torch.nn.Module, expected: torch.nn.Module) -> None:
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         for parameter, other in zip(model.parameters(), expected.parameters(), strict=True):
             torch.testing.assert_close(parameter.detach(), other.detach(), rtol=1e-11, atol=1e-12)
         weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
@@ -256,7 +256,7 @@ def test_state_dict_is_whole_and_goes_on_in_any_other_way(nodes: Group, shard: s
     whole = nodes.comm.gather_objects(state)[0]
     model, optimizer, synchronizer = distributed(nodes, optimizer_name, shard, bucket_bytes=300)
     nodes.barrier()
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         model.load_state_dict(expected.state_dict())
     optimizer.load_state_dict(whole)
     train(nodes, model, optimizer, range(3, 5))
@@ -340,7 +340,7 @@ def nn_weights(
         model.backward(gradient * ((group.size if group else 1) / SAMPLES))
         optimizer.step()
         if step == 1 and group and synchronizer:
-            synchronizer.load_full_state(SavedState.of(group, synchronizer))
+            synchronizer.state.load_full_state(SavedState.of(group, synchronizer))
     return {name: parameter.value.copy() for name, parameter in model.named_parameters()}
 
 
@@ -373,7 +373,7 @@ def mixed(group: Group, shard: str, precision: str, **settings: Any) -> tuple[to
 
 def weights_of(model: torch.nn.Module, synchronizer: Synchronizer) -> list[torch.Tensor]:
     """As the model computes with them. All ranks."""
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         return [parameter.detach().clone() for parameter in model.parameters()]
 
 
@@ -422,7 +422,7 @@ def test_masters_and_state_are_loaded_as_they_were_saved(nodes: Group, shard: st
     saved = SavedState.of(nodes, synchronizer)
     mixed_steps(nodes, model, optimizer, synchronizer, range(3, 5))
     expected = weights_of(model, synchronizer)
-    synchronizer.load_full_state(saved)
+    synchronizer.state.load_full_state(saved)
     mixed_steps(nodes, model, optimizer, synchronizer, range(3, 5))
     assert all(torch.equal(now, then) for now, then in zip(weights_of(model, synchronizer), expected, strict=True))
 

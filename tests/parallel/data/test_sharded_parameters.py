@@ -150,7 +150,7 @@ def test_what_is_gathered_before_a_checkpoint_is_loaded_is_not_used_after_it(apa
     first.sum().backward()
     optimizer.step()
     assert not torch.equal(model(batch()), first)
-    synchronizer_of(model, "").load_full_state(saved)
+    synchronizer_of(model, "").state.load_full_state(saved)
     assert torch.equal(model(batch()), first)
 
 

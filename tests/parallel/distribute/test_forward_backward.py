@@ -206,7 +206,7 @@ def test_replicas_of_a_stage_keep_parts_between_steps(group: Group, shard: str) 
             np.testing.assert_allclose(parameter.detach(), weights[name].detach(), rtol=1e-10, atol=1e-13)
     saved, later = SavedState.of(apart, found), make()
     hpctrain.distribute(later[0].eval(), later[1], group=apart, read_gradients=False, clip_norm=0.5)
-    synchronizer_of(later[0], "").load_full_state(saved)
+    synchronizer_of(later[0], "").state.load_full_state(saved)
     losses = [train(apart, *its) for its in (later, (model, optimizer))]
     np.testing.assert_allclose(losses, [train(alone, *serial)] * 2, rtol=1e-11)
     hpctrain.close(model)

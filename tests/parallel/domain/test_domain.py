@@ -154,9 +154,9 @@ def train(group: Group, library: str, settings: Parallel) -> tuple[list[float], 
         sums = train_step(engine, synchronizer, batch, 0.1, timer, Votes()).sums
         assert sums.samples == len(whole)
         losses.append(sums.means()["loss"])
-    with synchronizer.consensus():
+    with synchronizer.state.consensus():
         weights = {name: on_host(getattr(its, "value", its)).copy() for name, its in engine.model.named_parameters()}
-        synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
+        synchronizer.state.weights_sha256()  # raises where ranks hold other bits of the same weights
     plan.close()
     return losses, weights, plan.parts
 

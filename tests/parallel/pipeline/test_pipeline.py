@@ -76,8 +76,8 @@ def train(
         mine = block(samples, plan.num_readers, plan.axes["data"].rank)
         batch = Batch(inputs[mine], targets[mine], np.arange(samples)[mine], samples, 0, step)
         losses.append(train_step(engine, synchronizer, batch, 0.01, timer, Votes()).sums.means()["loss"])
-    with synchronizer.consensus():
-        synchronizer.weights_sha256()  # raises where ranks differ in what they share
+    with synchronizer.state.consensus():
+        synchronizer.state.weights_sha256()  # raises where ranks differ in what they share
         named = dict(engine.model.named_parameters())
         return losses, {name: on_host(getattr(its, "value", its)).copy() for name, its in named.items()}
 

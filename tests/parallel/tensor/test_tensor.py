@@ -123,7 +123,7 @@ def train(
     if plan.splits_backward:
         engine.prepare_backward(2, in_halves=True)
     if first:
-        synchronizer.load_full_state(read(folder / f"step-{first:08d}", group.comm))
+        synchronizer.state.load_full_state(read(folder / f"step-{first:08d}", group.comm))
     timer, losses = StepTimer(group.traffic), []
     for step in range(first, first + steps):
         inputs, targets = blocks.domain.cut(*samples_of(model, step))
@@ -156,12 +156,12 @@ def assert_trains_as_serial(group: Group, library: str, model: str, settings: di
         found_losses, synchronizer, own = train(group, library, model, load_parallel({"tensor": size, **settings}))
         np.testing.assert_allclose(found_losses, losses, rtol=1e-11)
         parts = synchronizer.plan.parts
-        with synchronizer.consensus():
+        with synchronizer.state.consensus():
             for name, array in weights_of(own).items():
                 whole = expected[name]
                 part = read_part(whole.__getitem__, parts[name]) if name in parts else whole
                 np.testing.assert_allclose(array, part, rtol=1e-10, atol=1e-12, err_msg=name)
-            synchronizer.weights_sha256()  # raises where ranks hold other bits of the same weights
+            synchronizer.state.weights_sha256()  # raises where ranks hold other bits of the same weights
         synchronizer.plan.close()
 
 
@@ -235,13 +235,13 @@ def test_a_checkpoint_goes_on_with_any_parts(
     for first, way in ((0, ways[0]), (2, ways[1])):
         settings = load_parallel({"data": 0 if "tensor" not in way else 1, **way})
         _, synchronizer, _ = train(group, library, "multi_query", settings, first, 2, folder)
-        with synchronizer.full_state() as segments:
+        with synchronizer.state.full_state() as segments:
             path = save(group.comm, Folder(folder), first + 2, {}, shards(group.comm, segments))
         checkpoint = read(path, group.comm)
-        with synchronizer.consensus():
+        with synchronizer.state.consensus():
             arrays = [(name, checkpoint.read(f"model/{name}")) for name in checkpoint.names("model")]
             expected = sha256(Solo(), [Segment(name, its.shape, 0, its) for name, its in arrays])
-            assert synchronizer.weights_sha256() == expected
+            assert synchronizer.state.weights_sha256() == expected
         stored = [its for name, its in checkpoint.arrays.items() if name.startswith("optimizer/")]
         assert all(
             sum(prod(cut.stop - cut.start for cut in part.slices) for part in its.parts) == prod(its.shape)

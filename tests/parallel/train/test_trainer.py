@@ -231,7 +231,7 @@ def test_tied_weights_are_the_same_by_each_of_their_names(
     ranks = 2 if world.group.size % 2 == 0 else world.group.size
     trainer, _ = run(world, repository, tmp_path, *settings, f"parallel.{axis}={ranks}", setting)
     assert trainer.final["test_perplexity"] == pytest.approx(np.exp(trainer.final["test_loss"]))
-    with trainer.synchronizer.full_state() as segments:
+    with trainer.synchronizer.state.full_state() as segments:
         state = WholeState(world.group, segments)
     tables = [name for name, its in state.arrays.items() if name.startswith("model/") and its.shape == (256, 24)]
     assert len(tables) == 2

@@ -161,9 +161,9 @@ def test_any_mesh_goes_on_from_any_other_as_one_rank(
         group = Group(comm)
         engine, synchronizer = make(mesh, group, 0, "float64", model)
         if first:
-            synchronizer.load_full_state(read(folder / f"step-{first:08d}", group.comm))
+            synchronizer.state.load_full_state(read(folder / f"step-{first:08d}", group.comm))
         losses = train(engine, synchronizer, sizes[first : first + STEPS], first, 0, model)
-        with synchronizer.full_state() as segments:
+        with synchronizer.state.full_state() as segments:
             save(group.comm, Folder(folder), first + STEPS, {}, shards(group.comm, segments))
         found = weights(engine)
         synchronizer.plan.close()
@@ -191,7 +191,7 @@ def test_reproducible_training_ends_with_the_same_bits_on_any_mesh(
     def whole(comm: Communicator, mesh: Mesh | None = None) -> tuple[str, dict[str, bytes]]:
         engine, synchronizer = make(mesh, Group(comm), num_parts, "float32", model)
         train(engine, synchronizer, sizes, 0, num_parts, model)
-        sha256 = synchronizer.weights_sha256()
+        sha256 = synchronizer.state.weights_sha256()
         synchronizer.plan.close()
         return sha256, {name: array.tobytes() for name, array in weights(engine).items()}
 

@@ -199,7 +199,7 @@ def test_what_compression_owes_is_scaled_with_the_loss() -> None:
     model, before = compressed("fp16_mixed")
     train(model, before, range(3))
     model, synchronizer = compressed("full")
-    with before.full_state() as segments:
-        synchronizer.load_full_state(WholeState(before.plan.world, segments))
+    with before.state.full_state() as segments:
+        synchronizer.state.load_full_state(WholeState(before.plan.world, segments))
     synchronizer.plan.load_state(before.plan.state())
     torch.testing.assert_close(train(model, synchronizer, range(3, 6)), expected, rtol=1e-2, atol=1e-3)

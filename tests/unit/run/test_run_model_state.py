@@ -58,7 +58,7 @@ def test_state_of_servers_by_rank_is_told_of(tmp_path: Path) -> None:
     """As it once was, of two servers: rank 0 tells of what any of them kept."""
     synchronizer, _, _ = make("parameter_server")
     kept = Segment("rank-0001/strategy/weight_sync/0.exp_avg", (6,), 0, np.ones(6))
-    with synchronizer.full_state() as segments:
+    with synchronizer.state.full_state() as segments:
         path = save(
             Solo(),
             Folder(tmp_path),

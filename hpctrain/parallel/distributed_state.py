@@ -1,0 +1,175 @@
+"""`DistributedState`: the weights and optimizer state of a distributed model between steps: to use, save or load."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from hpctrain.errors import CommunicationError
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.parallel.open_contexts import OpenContexts
+from hpctrain.parallel.partial_state import in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
+from hpctrain.parallel.pipeline.tied_weights import TiedWeights
+from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.synchronizer import Synchronizer
+
+
+class DistributedState:
+    """Each rank has a part of it, or a version of its own.
+
+    Attributes:
+        gathering: the contexts of `consensus` in which this rank has weights of others.
+    """
+
+    def __init__(self, synchronizer: Synchronizer, tied: TiedWeights) -> None:
+        self._synchronizer, self._tied = synchronizer, tied
+        self._plan, self._trainable, self._parts = synchronizer.plan, synchronizer.trainable, synchronizer.parts
+        self.gathering, self._agreeing = OpenContexts(), OpenContexts()
+
+    def local(self) -> AbstractContextManager[object]:
+        """Context in which optimizers have only what this rank has, as in a step."""
+        return self._synchronizer.loop_state.local() if self._synchronizer.loop_state else nullcontext()
+
+    @contextmanager
+    def consensus(self, *, whole_layers: bool = True) -> Iterator[None]:
+        """Context in which every rank has the same model, bit for bit: the current result of training. All ranks.
+
+        Afterwards, ranks with their own weights and buffers have these again.
+        """
+        with (
+            self._agreeing.entered(self._agreed),
+            self.gathering.entered(self._plan.weight_sync.materialized),
+            self.gathering.entered(
+                self._synchronizer.layers.whole if self._synchronizer.layers and whole_layers else nullcontext
+            ),
+        ):
+            yield
+
+    @contextmanager
+    def settled(self) -> Iterator[None]:
+        """Context in which each rank has its part of the common model, with the changes of the loop. All ranks.
+
+        It may be inside `consensus`.
+        """
+        with self.gathering.left(), self.with_plain_layers("hpctrain.state_dict()"), self._settled():
+            yield
+
+    def with_plain_layers(self, action: str) -> AbstractContextManager[object]:
+        """Context in which divided layers have plain tensors. All ranks must have come for this action."""
+        return self._synchronizer.layers.stepping(action) if self._synchronizer.layers else nullcontext()
+
+    @contextmanager
+    def _settled(self) -> Iterator[None]:
+        self._take_in_weights()
+        with nullcontext() if self._agreeing else self._agreed():
+            yield
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Context in which ranks may replace their parts of the state; the strategy starts again from it. All ranks."""
+        with self.gathering.left(), self._agreeing.left(), self.with_plain_layers("hpctrain.load_state_dict()"):
+            with self._settled():
+                self._plan.world.comm.idle_barrier()  # no rank reads shared memory any more
+            yield
+            self._plan.weight_sync.start_again()
+            self._plan.world.comm.idle_barrier()
+
+    def _take_in_weights(self) -> None:
+        self._trainable.take_in_weights()
+        if self._plan.execution_mode.together and not self._plan.weight_sync.has_replicas:
+            self._plan.weight_sync.before_step()  # ranks may have changed weights in shared memory
+
+    @contextmanager
+    def _agreed(self) -> Iterator[None]:
+        """Same as `consensus`, but each rank has only its own part."""
+        with self._plan.weight_sync.consensus(), self._trainable.agreed_buffers():
+            yield
+
+    @contextmanager
+    def full_state(self) -> Iterator[Iterable[Segment]]:
+        """The part of the current training state on this rank; together ranks have all of it. All ranks.
+
+        If each rank has its own optimizer state, it is that of rank 0. Read it inside the context.
+        """
+        with self.settled() if self._synchronizer.serves_loop else self._agreed(), self._stored():
+            yield self.whole_segments()
+
+    @contextmanager
+    def own_state(self) -> Iterator[None]:
+        """Context in which `replica` and the state of the plan can be read. All ranks."""
+        if self._synchronizer.serves_loop and self._plan.weight_sync.has_replicas:
+            with self.gathering.left(), self._agreeing.left(), self.with_plain_layers("a checkpoint"), self._stored():
+                self._take_in_weights()
+                yield
+        else:
+            yield
+
+    def _stored(self) -> AbstractContextManager[object]:
+        return self._synchronizer.loop_state.stored() if self._synchronizer.loop_state else nullcontext()
+
+    def whole_segments(self) -> Iterator[Segment]:
+        """What `full_state` yields, in that context or in `settled`."""
+        return in_whole_arrays(self._segments(), self._parts)
+
+    def in_whole_model(self, segments: Iterable[Segment]) -> Iterator[Segment]:
+        """Segments of this rank's arrays as those of the whole model, without copies of tied weights."""
+        return in_whole_arrays((x for x in segments if not self.is_counted_elsewhere(x.name)), self._parts)
+
+    def is_counted_elsewhere(self, name: str) -> bool:
+        """Whether an array of the state belongs to tied weights that an earlier stage updates."""
+        return is_of(self._tied.counted_elsewhere, name)
+
+    def _segments(self) -> Iterator[Segment]:
+        """Same as `full_state`, with the arrays of the model on this rank."""
+        has_optimizer = self._plan.axes["data"].rank == 0 or not self._plan.weight_sync.has_replicas
+        of_model = (its for its in self._trainable.state.segments() if has_optimizer or its.kind == "model")
+        segments = chain(of_model, self._plan.weight_sync.optimizer_state())
+        return (its for its in segments if not self.is_counted_elsewhere(its.name))
+
+    def load_full_state(self, source: StateSource) -> None:
+        """Load model and optimizers from `source`, which may have been written by any number of ranks. All ranks.
+
+        Raises CheckpointError, on every rank, if it is of another model or optimizer.
+        """
+        world = self._plan.world
+        with self.loading() if self._synchronizer.serves_loop else nullcontext(), self._stored():
+            own = of_rank(source, self._parts, self._plan.axes["pipeline"], self._trainable)
+            # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
+            RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
+
+    def _load(self, source: StateSource) -> None:
+        self._trainable.state.load(source)
+        self._plan.weight_sync.load_optimizer_state(source)
+
+    def of_stage(self) -> WholeState:
+        """All arrays of this rank's part of the model, on each of its replicas; in `local`. All ranks."""
+        with self._settled():
+            return WholeState(self._plan.axes["data"], with_tied(self._segments(), self._tied, self._plan.world))
+
+    def weights_sha256(self) -> str:
+        """The hash of all weights and their names; it does not depend on how ranks divide them.
+
+        All ranks, in `consensus`.
+
+        Raises CommunicationError, on every rank, if ranks have different weights.
+        """
+        with self.with_plain_layers("the end of the run"), self._stored():
+            if name := self._tied.differing():
+                raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
+            weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
+            return sha256(self._plan.world.comm, [*in_whole_arrays(weights, self._plan.parts)])
+
+    def num_weights(self) -> int:
+        """Number of trained weights of the whole model. All ranks."""
+        trained = {*chain(*self._plan.axes["pipeline"].comm.gather_objects(self._synchronizer.trained))}
+        return self._tied.num_weights() + num_elsewhere(
+            {name: its for name, its in self._plan.parts.items() if name in trained}
+        )
+
+    def replica(self) -> Iterable[Segment]:
+        """State of model and optimizer that only this rank has; else nothing."""
+        return self._trainable.state.segments() if self._plan.weight_sync.has_replicas else ()
