@@ -8,7 +8,7 @@ dropout inside attention, and GELU as one operation. trainer_default has none of
 
 Time is that of one step on the slowest rank, after two that are not counted. Memory is the peak of each rank's
 proportional memory (Pss, without mapped files) in one more step, summed over the ranks. Contenders take turns, launch
-by launch. Their dropout differs, so their losses only have to agree to 5%: the run fails otherwise.
+by launch. The first two steps have no dropout, and the same mean loss to 1e-5: the run fails otherwise.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def measure(asked: argparse.Namespace, memory: list[Sample]) -> Iterator[Sample]
             finish(start(command, asked.ranks, environment), LONGEST_SECONDS)
             found = json.loads(Path(folder, "measured.json").read_text())
             losses.append(found["loss"])
-            if not math.isclose(losses[0], losses[-1], rel_tol=0.05):
-                raise SystemExit(f"{name} has the mean loss {losses[-1]:.4f}, and hpctrain {losses[0]:.4f}")
+            if not math.isclose(losses[0], losses[-1], rel_tol=1e-5):
+                raise SystemExit(f"{name} has the mean loss {losses[-1]:.7f}, and hpctrain {losses[0]:.7f}")
             memory.append(Sample(case, name, repeat, found["bytes"]))
             yield Sample(case, name, repeat, found["seconds"])
 

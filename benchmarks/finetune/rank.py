@@ -26,10 +26,19 @@ class Meter:
         self.total = WARM_UP + steps + 1
         self.ends: list[float] = []
         self.peak = 0
+        self._dropouts: dict[torch.nn.Dropout, float] = {}
+
+    def start(self, model: torch.nn.Module) -> None:
+        """The first steps have no dropout, so that their losses can be compared."""
+        self._dropouts = {layer: layer.p for layer in model.modules() if isinstance(layer, torch.nn.Dropout)}
+        for layer in self._dropouts:
+            layer.p = 0.0
 
     def step(self) -> None:
         """After each."""
         self.ends.append(time.perf_counter())
+        for layer, fraction in self._dropouts.items() if len(self.ends) == WARM_UP else ():
+            layer.p = fraction
         if len(self.ends) == self.total - 1:
             threading.Thread(target=self._watch, daemon=True).start()
 
@@ -65,7 +74,7 @@ def main() -> None:
 
 
 def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
-    """The job, with a callback. Returns the mean loss."""
+    """The job, with a callback. Returns the mean loss of the first steps."""
     import hpctrain
     from hpctrain.launch.world import joined_world
     from hpctrain.pretrained.torch_causal_lm import CausalLM
@@ -75,6 +84,9 @@ def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
     losses = []
 
     class Timing(hpctrain.Callback):
+        def on_start(self, run: Any, model: Any) -> None:
+            meter.start(model)
+
         def on_step(self, run: Any, model: Any, metrics: Any) -> None:
             meter.step()
             losses.append(metrics["loss"])
@@ -89,7 +101,7 @@ def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
         *("data.source=stdlib", "data.shuffle=false", "data.test_fraction=0", f"data.max_tokens={asked.tokens}"),
         *(f"training.batch_per_rank={asked.batch}", f"training.max_steps={meter.total}", "training.clip_norm=1"),
         *("optimizer.name=adamw", f"optimizer.lr={RATE}", "optimizer.weight_decay=0"),
-        *("run.progress=none", "run.curves=false"),
+        *("run.progress=none", "run.log_every=1", "run.curves=false"),
     )
     world, loaded = joined_world(), load_continued(None, settings, group.size)
     task = Timed(loaded.job.data, loaded.job.model, world.ranks)
@@ -97,11 +109,11 @@ def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
     rows, _ = task.datasets()
     if group.rank == 0:
         np.save(asked.folder / "rows.npy", [rows[row].numpy() for row in range(meter.total * asked.batch * group.size)])
-    return float(np.mean(losses))
+    return float(np.mean(losses[:WARM_UP]))
 
 
 def with_trainer(asked: argparse.Namespace, meter: Meter) -> float:
-    """The same batches. Returns the mean loss."""
+    """The same batches. Returns the mean loss of the first steps."""
     import transformers
     from mpi4py import MPI
 
@@ -129,6 +141,7 @@ def with_trainer(asked: argparse.Namespace, meter: Meter) -> float:
             learning_rate=RATE,
             lr_scheduler_type="constant",
             train_sampling_strategy="sequential",
+            logging_steps=WARM_UP,
             save_strategy="no",
             use_cpu=True,
             ddp_backend="gloo",
@@ -140,12 +153,15 @@ def with_trainer(asked: argparse.Namespace, meter: Meter) -> float:
         model = transformers.AutoModelForCausalLM.from_pretrained(asked.model, dtype=torch.float32, **changes)
         for parameter in model.parameters():  # those in the mapped file are not aligned, which slows products down
             parameter.data = parameter.data.clone()
-        rows = [{"input_ids": row, "labels": row} for row in torch.from_numpy(np.load(asked.folder / "rows.npy"))]
+        tokens = torch.from_numpy(np.load(asked.folder / "rows.npy"))
+        labels = tokens.index_fill(1, torch.tensor([0]), -100)  # else Trainer would count the first token too
+        rows = [{"input_ids": row, "labels": targets} for row, targets in zip(tokens, labels, strict=True)]
+        meter.start(model)
         trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Timing()])
-        loss = trainer.train().training_loss
+        trainer.train()
         if comm.size > 1 and not isinstance(trainer.model_wrapped, ddp):
             raise SystemExit("Trainer has not used DistributedDataParallel")
-    return float(loss)
+    return float(trainer.state.log_history[0]["loss"])
 
 
 if __name__ == "__main__":

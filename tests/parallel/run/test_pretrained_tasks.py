@@ -87,7 +87,7 @@ def test_causal_lm_has_the_losses_of_trainer(group, folder, kind, tied):
     command = [sys.executable, "-c", ORACLE, str(folder), json.dumps(TEXTS)]
     on_first(group, lambda: subprocess.run(command, env=without_launcher(), check=True, stdout=subprocess.DEVNULL))
     expected = json.loads((folder / "losses.json").read_text())
-    for number, mesh in enumerate(MESHES):
+    for number, mesh in enumerate([*MESHES, ("parallel.domain=2",)]):
         settings = ("task.kind=causal_lm", "data.shuffle=false", "training.max_steps=6", "training.clip_norm=1")
         _, losses = train(folder, f"run{number}", *settings, *data, *mesh)
         assert losses == pytest.approx(expected, abs=1e-5, rel=0), mesh
