@@ -171,7 +171,9 @@ class PretrainedTask(Task):
         if not num_test:
             return train, None
         order: Any = np.random.default_rng(self._data.split_seed).permutation(len(train))
-        return Subset(train, np.sort(order[num_test:])), Subset(test, np.sort(order[:num_test]))
+        order[:num_test].sort()
+        order[num_test:].sort()
+        return Subset(train, order[num_test:]), Subset(test, order[:num_test])
 
 
 class Classifier(PretrainedTask):
