@@ -294,6 +294,11 @@ def given_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
         raise SettingsError(f"{SETTINGS} cannot be read: {error}; write section.key=value as in a shell") from None
 
 
+def cxx_compiler(environ: Mapping[str, str] = os.environ) -> str:
+    """The program with which `torch.compile` builds code for CPUs."""
+    return environ.get("CXX", "g++")
+
+
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:
     """The tuning file set for all jobs by a user or site; empty if there is none."""
     return environ.get(_TUNING, "")
