@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.functional import pad
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.errors import ModelError
@@ -125,9 +124,7 @@ class CausalLM(TextTask):
 
     def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
         """The sum over the tokens of each sample."""
-        logits, targets = outputs["logits"], batch[1]
-        # On the domain axis, `batch` has some of the samples, and so may have less padding than the logits.
-        return token_losses(logits, pad(targets, (0, logits.shape[1] - targets.shape[1]), value=-1)).sum(1)
+        return token_losses(outputs["logits"], batch[1]).sum(1)
 
     def weights(self, batch: Any) -> torch.Tensor:
         """The number of these tokens."""

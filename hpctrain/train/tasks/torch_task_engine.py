@@ -145,6 +145,17 @@ class TaskEngine(LoopChunks):
             self._current = self._seeded[id(forward_pass)]
         return super()._backward(forward_pass, gradient, run)
 
+    def _some_samples(self, batch: TaskBatch, own: slice) -> Any:
+        """Collated again, for what cannot be sliced. Tensors keep the padding and the random numbers of the batch."""
+        again, whole = self._prepare(batch.of(own).targets), tensors_in(batch.targets)
+
+        def choose(tensor: torch.Tensor) -> torch.Tensor:
+            of_all = next(whole, tensor)
+            has_samples = tensor.shape[:1] == (own.stop - own.start,) and of_all.shape[:1] == (len(batch),)
+            return of_all[own] if has_samples else tensor
+
+        return each_tensor(again, choose)
+
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """On the domain axis, each rank has the outputs of some of the samples."""
         batch, outputs = cast(TaskBatch, forward_pass.batch), forward_pass.result
@@ -153,7 +164,7 @@ class TaskEngine(LoopChunks):
             with plain():
                 forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
             return [0.0] * len(self.metrics)
-        data = batch.targets if own == slice(0, len(batch)) else self._prepare(batch.of(own).targets)
+        data = batch.targets if own == slice(0, len(batch)) else self._some_samples(batch, own)
         self._seed_generators(batch, 2)
         with self._in_loss():
             loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)

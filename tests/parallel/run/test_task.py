@@ -288,6 +288,22 @@ def test_images_are_divided(group, on_ranks, folder):
         assert_same(found, fit(Images(), folder / "whole"))
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+def test_divided_images_keep_the_targets_that_collate_has_mixed(on_ranks, folder):
+    class Mixed(Images):
+        def collate(self, samples):
+            share = torch.rand(())
+            return [share * x + (1 - share) * x.flip(0) for x in torch.utils.data.default_collate(samples)]
+
+        def model(self):
+            return nn.Sequential(super().model(), nn.AdaptiveAvgPool2d(1))
+
+    found = fit(Mixed(), folder / "divided", "parallel.domain=2")
+    for _ in on_ranks(1):
+        assert_same(found, fit(Mixed(), folder / "whole"))
+
+
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("setting", ["parallel.shard=none", "parallel.shard=parameters", "parallel.pipeline=2"])
 def test_a_sample_whose_loss_is_no_number_is_named_or_skipped(group, folder, setting):
