@@ -14,8 +14,6 @@ from benchmarks.harness.machine import ROOT
 FOLDER = ROOT / "benchmarks"
 NAMES = sorted(path.parent.name for path in FOLDER.glob("*/__main__.py"))
 WITHOUT_RESULT = {"peers", "gpu_collectives", "compositions"}  # an installer; needs a GPU; has its page in docs/
-WITHOUT_RESULT |= {"run_overhead"}  # not measured on an idle machine
-WITHOUT_RESULT |= {"finetune"}
 
 # In a process of its own, since rank programs load MPI and register a backend with torch.
 IMPORT_ALL = """
