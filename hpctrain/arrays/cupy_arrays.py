@@ -83,9 +83,13 @@ class CupyArrays:
         with array.device as device:
             return partial(_on, device, cupy.cuda.get_current_stream())
 
-    def flat(self, array: Any) -> Any:
-        """A copy if it is strided or has half precision."""
-        return cupy.ascontiguousarray(array.astype(summable(array.dtype), copy=False)).reshape(-1)
+    def device(self, array: Any) -> int:
+        """The number of its GPU."""
+        return int(array.device.id)
+
+    def flat(self, array: Any, *, widen: bool = True) -> Any:
+        """A copy if it is strided, or widened from half precision."""
+        return cupy.ascontiguousarray(array.astype(summable(array.dtype), copy=False) if widen else array).reshape(-1)
 
     def write_back(self, flat: Any, array: Any) -> None:
         """Runs on the current stream."""
@@ -103,7 +107,8 @@ class CupyArrays:
 
 @contextmanager
 def _on(device: Any, stream: Any) -> Iterator[None]:
-    with device, stream:
+    device.use()
+    with stream:
         yield
 
 

@@ -89,10 +89,16 @@ class GpuArrays(Protocol):
         """Context in which the GPU of `array` is the current one; required by the following methods."""
 
     def stream(self, array: Any) -> Callable[[], AbstractContextManager[Any]]:
-        """A context in which another thread works on that GPU and on this thread's current stream there."""
+        """A context in which another thread works on that GPU and on this thread's current stream there.
 
-    def flat(self, array: Any) -> Any:
-        """A contiguous 1-D array on the same GPU, with a dtype suitable for sums: the memory of `array`, or a copy."""
+        The GPU stays the current one of that thread: going back to GPU 0 would create a context on it.
+        """
+
+    def device(self, array: Any) -> int:
+        """The number of its GPU; -1 for the CPU."""
+
+    def flat(self, array: Any, *, widen: bool = True) -> Any:
+        """A contiguous 1-D array on the same GPU, the memory of `array` or a copy; `widen`: in a dtype for sums."""
 
     def write_back(self, flat: Any, array: Any) -> None:
         """Copy `flat`, created from `array`, back to it; does nothing if they share memory."""

@@ -7,10 +7,11 @@ bfloat16 are copied to float32, so sums accumulate in float32.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 
@@ -112,15 +113,17 @@ def dtype_name(dtype: Any) -> str:
 def gpu_arrays_of(array: Any) -> GpuArrays | None:
     """The library of an array in the memory of a CUDA GPU; None for any other array."""
     package = package_of(array)
-    if package == "torch" and array.is_cuda:
-        from hpctrain.arrays.torch_arrays import TorchArrays
+    return device_arrays_of(array) if package == "cupy" or (package == "torch" and array.is_cuda) else None
 
-        return TorchArrays()
-    if package == "cupy":
-        from hpctrain.arrays.cupy_arrays import CupyArrays
 
-        return CupyArrays()
-    return None
+def device_arrays_of(array: Any) -> GpuArrays:
+    """The library of a CuPy array, or of a torch tensor on any device."""
+    return cast(GpuArrays, library_of(array))
+
+
+def namespace_of(array: Any) -> Any:
+    """The module numpy, cupy or torch, for functions that all three have."""
+    return sys.modules[package_of(array)]
 
 
 def stream_of(array: Any) -> Callable[[], AbstractContextManager[Any]]:

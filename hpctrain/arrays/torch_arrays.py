@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -78,21 +78,25 @@ class TorchArrays:
 
     def on_gpu_of(self, array: torch.Tensor) -> AbstractContextManager[Any]:
         """Uses torch.cuda.device."""
-        return torch.cuda.device(array.device)
+        return torch.cuda.device(array.device) if array.is_cuda else nullcontext()
 
     def stream(self, array: torch.Tensor) -> Callable[[], AbstractContextManager[Any]]:
-        """Uses torch.cuda.stream, which also makes the GPU the current one."""
-        return partial(torch.cuda.stream, torch.cuda.current_stream(array.device))
+        """Uses torch.cuda.stream."""
+        return partial(_on, torch.cuda.current_stream(array.device))
 
-    def flat(self, array: torch.Tensor) -> torch.Tensor:
-        """A copy if it is strided, a lazy conjugate, or has half precision."""
+    def device(self, array: torch.Tensor) -> int:
+        """The number of its GPU; -1 for the CPU."""
+        return array.get_device()
+
+    def flat(self, array: torch.Tensor, *, widen: bool = True) -> torch.Tensor:
+        """A copy if it is strided, a lazy conjugate, or widened from half precision."""
         source = array.detach() if _has_memory(array) else array.detach().clone()
         plain = source.resolve_conj().resolve_neg().contiguous().view(-1)
-        return plain.to(_COPIED_AS.get(plain.dtype, plain.dtype))
+        return plain.to(_COPIED_AS.get(plain.dtype, plain.dtype)) if widen else plain
 
     def write_back(self, flat: torch.Tensor, array: torch.Tensor) -> None:
         """Runs on the current stream."""
-        if flat.data_ptr() != array.data_ptr():
+        if not _has_memory(array) or flat.data_ptr() != array.data_ptr():
             with torch.no_grad():
                 array.copy_(flat.view(array.shape))
 
@@ -164,6 +168,13 @@ def _obstacle(layout: torch.layout, dtype: torch.dtype, is_meta: bool) -> str:
     except TypeError:
         return f"is of {dtype}, which no rank can sum: convert it, e.g. to float32 or complex64"
     return ""
+
+
+@contextmanager
+def _on(stream: torch.cuda.Stream) -> Iterator[None]:
+    torch.cuda.set_device(stream.device)
+    with torch.cuda.stream(stream):
+        yield
 
 
 def _recorded(stream: torch.cuda.Stream) -> Copied:

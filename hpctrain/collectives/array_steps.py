@@ -23,6 +23,7 @@ from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.collectives.broadcast import broadcast_steps
 from hpctrain.collectives.messages import (
+    check_lengths,
     exchange_lengths,
     exchange_lengths_pairwise,
     receive_labelled,
@@ -34,7 +35,6 @@ from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.communicator import Communicator, Request, Steps, run, steps_of, wait_for
 from hpctrain.comm.operation import Op
-from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.segments import segments
 
@@ -177,11 +177,7 @@ def all_to_all(
 ) -> ArraySteps[list[np.ndarray], list[Any]]:
     """Returns new 1-D arrays: those that each rank has sent to this one, with these lengths, if known. All ranks."""
     outgoing = [read(bits_of(array)).reshape(-1) for array in arrays]
-    if len(lengths) and (len(lengths) != comm.size or lengths[comm.rank] != outgoing[comm.rank].size):
-        raise CommunicationError(
-            f"all_to_all with lengths {list(lengths)}: there must be {comm.size}, and number {comm.rank} must be "
-            f"{outgoing[comm.rank].size}, the length of the array that this rank sends to itself"
-        )
+    check_lengths(comm.rank, arrays, lengths)
 
     def steps() -> Steps[list[np.ndarray]]:
         known = lengths if len(lengths) else (yield from exchange_lengths_pairwise(comm, outgoing))

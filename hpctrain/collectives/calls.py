@@ -91,6 +91,7 @@ class Calls:
         self._words: BoundedCache[Key, tuple[bytes, CodeType]] = BoundedCache(_MOST_WORDS)
         self._check_comm: Communicator | None = None
         self._place: Callable[[Any], str]
+        self._of_transports: list[Calls] = []
 
     @property
     def checked(self) -> bool:
@@ -104,6 +105,17 @@ class Calls:
         """
         self._check_comm = comm
         self._place = place
+        for calls in self._of_transports:
+            calls.check(comm, place)
+
+    def of_transport(self) -> Calls:
+        """The record of a communicator of NCCL, which has an order of its own. Seconds of the host are not counted."""
+        calls = Calls(self.recorder, self.world_ranks, self._not_counted)
+        self.recorder.counters.pop(calls._setup_group, None)
+        self._of_transports.append(calls)
+        if self._check_comm is not None:
+            calls.check(self._check_comm, self._place)
+        return calls
 
     def collective(
         self,
@@ -166,9 +178,10 @@ class Calls:
 
     def close(self) -> None:
         """Release the communicator of the checks, and refuse further collectives and messages. All ranks."""
-        self._begin_operation = _refuse
-        for label in (self._group, self._setup_group):
-            self.recorder.counters.pop(label, None)
+        for calls in (self, *self._of_transports):
+            calls._begin_operation = _refuse
+            for label in (calls._group, calls._setup_group):
+                self.recorder.counters.pop(label, None)
         if self._check_comm is not None:
             self._check_comm.close()
 
@@ -252,12 +265,12 @@ class GroupRequest(Generic[T]):
         recorded: Callable[[], Call],
         started: Request,
         result: Callable[[Any], T],
-        worker: BackgroundWorker,
+        worker: BackgroundWorker | None,
     ) -> None:
         """Created after the block of `call`, in which an operation was `started`.
 
         `recorded` records a wait for it, and `result` converts the value of `wait` for the caller. `worker` completes
-        it if nobody waits.
+        it if nobody waits; None for an operation on a device.
         """
         call.go_on()
         self._call = call
@@ -286,7 +299,10 @@ class GroupRequest(Generic[T]):
         """Hand an unfinished transfer to the worker, because MPI uses its memory until it is complete."""
         if self._has_result or isinstance(self._started, BackgroundTask):
             return
-        if self._worker.process == os.getpid() and not sys.is_finalizing():
-            with suppress(Exception):  # nobody would see the error
-                if not self._started.test():
-                    self._worker.start(steps_of(self._started))
+        if sys.is_finalizing():
+            return
+        with suppress(Exception):  # nobody would see the error
+            if self._worker is None:
+                self._started.wait()
+            elif self._worker.process == os.getpid() and not self._started.test():
+                self._worker.start(steps_of(self._started))

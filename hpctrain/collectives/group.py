@@ -6,12 +6,12 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import prod
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from weakref import ref
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, dtype_name, gpu_arrays_of, host_buffer, library_of, on_host
+from hpctrain.arrays.library import bits_of, dtype_name, host_buffer, library_of, on_host
 from hpctrain.collectives import array_steps
 from hpctrain.collectives.agreement import SHORT_BYTES, fingerprint, require_same_call
 from hpctrain.collectives.all_reduce import agreed_thresholds
@@ -20,7 +20,10 @@ from hpctrain.collectives.array_steps import ArrayCall, ArraySteps
 from hpctrain.collectives.broadcast.hierarchical import broadcast_on_nodes
 from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, PayloadInfo, RecordedCommunicator
 from hpctrain.collectives.device.choose import DevicePaths
+from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.collectives.device.cuda_aware import Prove, unproved
+from hpctrain.collectives.device.operations import Queued
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.operands import (
@@ -43,6 +46,9 @@ from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.deprecated import RenamedAttribute
 from hpctrain.errors import CommunicationError
 
+if TYPE_CHECKING:
+    import torch
+
 T = TypeVar("T")
 V = TypeVar("V")
 
@@ -61,6 +67,9 @@ class Group:
     The `..._async` methods return a request: `wait()` returns the result of the blocking method, or raises its error;
     `test()` returns whether `wait()` would return at once. Until then, do not use an array that is written; one that is
     only read is copied first, so you do not have to wait for a message that was sent. Ranks may wait in any order.
+
+    Arrays on GPUs travel by NCCL if each rank has its own. Then it is the current stream that waits, not the host, and
+    an asynchronous collective returns once all ranks have called it.
 
     Attributes:
         rank, size: number of this rank in the group, and the number of ranks.
@@ -82,6 +91,7 @@ class Group:
     calls: Calls
     worker: BackgroundWorker
     _shared_arrays: SharedArrays
+    _gpu_rank: int
     _receives: defaultdict[tuple[int, int], deque[object]]  # by sender and tag: see `receive_labelled`
 
     ladder = RenamedAttribute("thresholds")
@@ -129,13 +139,35 @@ class Group:
             is_alone=self.size == self.num_nodes,
         )
         self._receives = defaultdict(deque)
-        self._device_paths = DevicePaths(self.nodes, self.traffic, self._allocate_shared, prove, device_path)
+        self._device_paths = DevicePaths(self.nodes, self.calls, self._allocate_shared, prove, device_path)
+        self._on_device = DeviceCollectives(self.nodes, self._device_paths)
+        self._gpu_rank = self.local_rank if parent is None else parent._gpu_rank
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
         self._all_reducer = AllReducer(self.nodes, self._shared_arrays, self._device_paths, self.thresholds, self.calls)
 
     def __repr__(self) -> str:
         return f"Group(rank {self.rank} of {self.size}, on node {self.node} of {self.num_nodes}, {self.comm.library})"
+
+    @property
+    def device(self) -> torch.device:
+        """torch's device of this rank: its GPU, which becomes the current one, or else the CPU.
+
+        The ranks of a node take the visible GPUs in turn. So it is also right if each sees only one, as with Slurm's
+        --gpus-per-task. It is the same in all groups.
+        """
+        import torch
+
+        if not torch.cuda.is_available():
+            return torch.device("cpu")
+        device = torch.device("cuda", self._gpu_rank % torch.cuda.device_count())
+        torch.cuda.set_device(device)
+        return device
+
+    @property
+    def device_path(self) -> str:
+        """The setting for arrays on GPUs; `describe_path` tells what "auto" has chosen."""
+        return self._device_paths.chosen
 
     def all_reduce(self, array: Any, op: str | Op = Op.SUM, algorithm: str = "auto", out: Any = None) -> Any:
         """Combine the arrays of all ranks, element by element. Every rank gets bitwise identical results.
@@ -180,6 +212,8 @@ class Group:
         operation = Op.named(op)
         check_readable("reduce_scatter", array)
         with self.calls.collective("reduce_scatter", array, operation):
+            if queued := self._on_device.reduce_scatter(array, operation):
+                return queued.run()
             steps = array_steps.reduce_scatter(self.comm, array, operation)
             call = f"reduce_scatter of {dtype_name(array.dtype)}"
             self.nodes.group_barrier(fingerprint(call, prod(array.shape), operation.index))
@@ -191,6 +225,8 @@ class Group:
         Arrays may only differ in n, the length of their first axis; a 0-d array counts as (1,).
         """
         with self.calls.collective("all_gather", any_length("all_gather", array)):
+            if queued := self._on_device.all_gather(array):
+                return queued.run()
             self.nodes.group_barrier(fingerprint("all_gather"))
             return array_steps.all_gather(self.comm, array, on_host).run()
 
@@ -202,6 +238,8 @@ class Group:
         CommunicationError on all ranks if some do not match.
         """
         with self.calls.collective("all_to_all", one_for_each("all_to_all", arrays, self.size)):
+            if queued := self._on_device.all_to_all(arrays, lengths, self._all_reducer.reduce_buffer):
+                return queued.run()
             steps = array_steps.all_to_all(self.comm, arrays, lengths, on_host)
             total = surplus(self.rank, arrays, lengths)
             self._all_reducer.reduce_buffer(total, Op.SUM)
@@ -212,8 +250,11 @@ class Group:
         """Copy the array of rank `root` into `array` on every rank, of the same shape and dtype. Returns `array`."""
         self._check_rank(root)
         check_writable("broadcast", array)
-        with self.calls.collective("broadcast", array, root=root), host_buffer(bits_of(array)) as buffer:
-            broadcast_on_nodes(self.nodes, sendable(buffer), root, dtype_name(array.dtype))
+        with self.calls.collective("broadcast", array, root=root):
+            if queued := self._on_device.broadcast(array, root):
+                return queued.run()
+            with host_buffer(bits_of(array)) as buffer:
+                broadcast_on_nodes(self.nodes, sendable(buffer), root, dtype_name(array.dtype))
         return array
 
     def send(self, array: Any, dest: int, tag: int = 0) -> None:
@@ -257,24 +298,25 @@ class Group:
         check_readable("reduce_scatter_async", array)
         with self.calls.collective("reduce_scatter_async", array, operation) as call:
             description = _describe("reduce_scatter", array, operation.value)
-            steps = self._compared(description, lambda channel: array_steps.reduce_scatter(channel, array, operation))
+            steps = self._on_device.reduce_scatter(array, operation) or self._compared(
+                description, lambda channel: array_steps.reduce_scatter(channel, array, operation)
+            )
         return self._started(call, "reduce_scatter", array, steps)
 
     def all_gather_async(self, array: Any) -> GroupRequest[Any]:
         """Start `all_gather`: `wait()` returns the arrays of all ranks."""
         payload = any_length("all_gather_async", array)
         with self.calls.collective("all_gather_async", payload) as call:
-            steps = self._compared("all_gather_async", lambda channel: array_steps.all_gather(channel, array))
+            steps = self._on_device.all_gather(array) or self._compared(
+                "all_gather_async", lambda channel: array_steps.all_gather(channel, array)
+            )
         return self._started(call, "all_gather", payload, steps)
 
     def all_to_all_async(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> GroupRequest[list[Any]]:
         """Start `all_to_all`: `wait()` returns the arrays received from all ranks."""
         payload = one_for_each("all_to_all_async", arrays, self.size)
         with self.calls.collective("all_to_all_async", payload) as call:
-            description = "all_to_all_async" + (" with lengths" if len(lengths) else "")
-            channel = self.nodes.channel_of_call()
-            first = _compare_lengths(channel, description, surplus(self.rank, arrays, lengths))
-            steps = array_steps.all_to_all(channel, arrays, lengths).after(first)
+            steps = self._all_to_all_steps(arrays, lengths)
         return self._started(call, "all_to_all", payload, steps)
 
     def broadcast_async(self, array: Any, root: int = 0) -> GroupRequest[Any]:
@@ -283,7 +325,9 @@ class Group:
         check_writable("broadcast_async", array)
         with self.calls.collective("broadcast_async", array, root=root) as call:
             description = _describe("broadcast", array, f"from rank {root}")
-            steps = self._compared(description, lambda channel: array_steps.broadcast(channel, array, root))
+            steps = self._on_device.broadcast(array, root) or self._compared(
+                description, lambda channel: array_steps.broadcast(channel, array, root)
+            )
         return self._started(call, "broadcast", array, steps)
 
     def barrier_async(self) -> GroupRequest[None]:
@@ -331,7 +375,8 @@ class Group:
 
     def alone(self) -> Group:
         """The group of this rank only, which sends nothing. Any rank may call this."""
-        return Group(Solo(), self.tuning, self.calls.recorder, parent=self)
+        path = "staged" if self.device_path == "cuda_aware" else self.device_path  # which needs MPI
+        return Group(Solo(), self.tuning, self.calls.recorder, device_path=path, parent=self)
 
     def all_equal(self, *numbers: int) -> list[bool]:
         """For each of these 64-bit integers, such as checksums, whether all ranks have the same. All ranks."""
@@ -374,7 +419,19 @@ class Group:
 
         All ranks, with arrays of the same dtype, in the same kind of memory.
         """
-        return "host" if gpu_arrays_of(array) is None else self._device_paths.describe(array)
+        return self._device_paths.describe(array)
+
+    def transport(self, array: Any, channel: str = "") -> DeviceTransport | None:
+        """The transport for arrays of this library and device; None if they go over MPI.
+
+        All ranks make the first call for a library and `channel`. Each channel is a communicator with its own stream,
+        and takes memory of the GPU. Raises EnvironmentProblem on all ranks if the chosen path does not work.
+        """
+        return self._device_paths.transport(array, channel)
+
+    def may_transport(self, array: Any) -> bool:
+        """False if `transport` is known to return None. Any rank may ask."""
+        return self._device_paths.may_transport(array)
 
     def close(self) -> None:
         """Release shared memory and communicators. All ranks; the group cannot be used afterwards."""
@@ -390,12 +447,22 @@ class Group:
         self.comm.close()
 
     def _all_reduce_steps(self, array: Any, op: Op, *, compare: bool) -> ArrayCall[Any]:
+        if queued := self._on_device.all_reduce(array, op, compare=compare):
+            return queued
         if compare:
             description = _describe("all_reduce", array, op.value)
             return array_steps.compared_all_reduce(self.nodes.channel_of_call(), array, op, description)
         # Open MPI's MPI_Iallreduce on 2 or 3 ranks sends everything to one of them and back: half as fast as a ring.
         by_ring = self.comm.native is None or (self.num_nodes > 1 and array.nbytes > SHORT_BYTES)
         return array_steps.all_reduce(self.nodes.channel_of_call() if by_ring else self.comm, array, op)
+
+    def _all_to_all_steps(self, arrays: Sequence[Any], lengths: Sequence[int]) -> ArrayCall[list[Any]]:
+        if queued := self._on_device.all_to_all(arrays, lengths, self._all_reducer.reduce_buffer):
+            return queued
+        description = "all_to_all_async" + (" with lengths" if len(lengths) else "")
+        channel = self.nodes.channel_of_call()
+        first = _compare_lengths(channel, description, surplus(self.rank, arrays, lengths))
+        return array_steps.all_to_all(channel, arrays, lengths).after(first)
 
     def _compared(self, description: str, steps: Callable[[Communicator], ArraySteps[V, T]]) -> ArraySteps[V, T]:
         """The steps on a new channel, after all ranks have started a call with the same `description`."""
@@ -408,7 +475,8 @@ class Group:
         started = self._start(of_arrays) if peer == NOBODY else of_arrays.start(self.worker)
         number = self.calls.number if peer == NOBODY else 0
         recorded = partial(self.calls.wait, name, payload, number, peer)
-        return GroupRequest(call, recorded, started, of_arrays.result, self.worker)
+        worker = None if isinstance(of_arrays, Queued) else self.worker
+        return GroupRequest(call, recorded, started, of_arrays.result, worker)
 
     def _start(self, of_arrays: ArrayCall[Any]) -> Request:
         """Start it; a collective waits for the one that has used its channel before, which may still be in progress."""
@@ -431,7 +499,9 @@ class Group:
     def _part(self, comm: Communicator) -> Group:
         """The group of the ranks of `comm`, a subset of this group. All of them must call."""
         part = Group(comm, self.tuning, self.calls.recorder, self._prove, self._device_paths.chosen, self)
-        part.traffic.on_timed = self.traffic.add
+        traffic = self.traffic
+        part.traffic.on_timed = traffic.add
+        part.traffic.device_wait = lambda: traffic.device_wait()  # which may be set later
         if self.calls.checked:
             part.check_calls()
         return part

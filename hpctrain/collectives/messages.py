@@ -51,19 +51,29 @@ def exchange_lengths(comm: Communicator, length: int, kind: str) -> Steps[list[i
     return _lengths(headers)
 
 
-def exchange_lengths_pairwise(comm: Communicator, outgoing: Sequence[np.ndarray]) -> Steps[list[int]]:
+def exchange_lengths_pairwise(comm: Communicator, outgoing: Sequence[Any]) -> Steps[list[int]]:
     """Steps that exchange how many elements ranks will send; `outgoing[q]` are for rank q. All ranks.
 
     Arrays may have any shape. Raises CommunicationError on all ranks if their dtypes differ.
     """
     types = sorted({str(part.dtype) for part in outgoing})
     kind = " and ".join(types)
-    sent = np.array([_header(part.size, kind) for part in outgoing], _HEADER)
+    sent = np.array([_header(prod(part.shape), kind) for part in outgoing], _HEADER)
     received = np.empty_like(sent)
     yield from all_to_all_steps(comm, _rows(sent), _rows(received))
     if len(types) > 1 or np.ptp(received["fingerprint"]):
         raise CommunicationError(f"all_to_all: all arrays of all ranks must have the same type: {_by_rank(received)}")
     return _lengths(received)
+
+
+def check_lengths(rank: int, arrays: Sequence[Any], lengths: Sequence[int]) -> None:
+    """Raise CommunicationError if this rank can tell that it will not receive these `lengths` in an all_to_all."""
+    own = prod(arrays[rank].shape)
+    if len(lengths) and (len(lengths) != len(arrays) or lengths[rank] != own):
+        raise CommunicationError(
+            f"all_to_all with lengths {list(lengths)}: there must be {len(arrays)}, and number {rank} must be "
+            f"{own}, the length of the array that this rank sends to itself"
+        )
 
 
 def surplus(rank: int, arrays: Sequence[Any], lengths: Sequence[int]) -> np.ndarray:

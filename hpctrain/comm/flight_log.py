@@ -157,6 +157,11 @@ def decode(memory: bytes | bytearray | memoryview) -> FlightLog:
     return FlightLog(rank, size, pid, _text(host), sorted(records, key=lambda record: record.index))
 
 
+def decode_record(record: bytes, clock: float) -> Record:
+    """One record of a recorder whose clock has this offset."""
+    return _record(RECORD.unpack(record), clock)
+
+
 def read(path: Path) -> FlightLog:
     """The log in the file `path`. Raises InputError if it cannot be read or holds something else."""
     try:

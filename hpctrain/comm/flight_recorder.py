@@ -13,8 +13,10 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.comm.device_queue import DeviceQueue
 from hpctrain.comm.flight_log import (
     END_OFFSET,
     FILE_BYTES,
@@ -26,7 +28,9 @@ from hpctrain.comm.flight_log import (
     RECORD,
     UNDER_WAY,
     FlightLog,
+    Record,
     decode,
+    decode_record,
     label,
 )
 from hpctrain.comm.traffic_counter import TrafficCounter
@@ -88,6 +92,8 @@ class FlightRecorder:
         failure: an exception that this rank had in a pass, until it has met the other ranks of that pass again.
         counters: for each open group, by its label, a function for the number of collectives that this rank has begun.
         divides_model: whether this rank computes passes of a user's loop together with others.
+        device_queues: of the open communicators of NCCL, oldest first.
+        device_timeout_seconds: after which torch gives up an operation of those that are opened from now on.
     """
 
     def __init__(self, rank: int, size: int) -> None:
@@ -98,6 +104,8 @@ class FlightRecorder:
         self.failure = ""
         self.counters: dict[str, Callable[[], int]] = {}
         self.divides_model = False
+        self.device_queues: list[DeviceQueue] = []
+        self.device_timeout_seconds = 1800.0
         self._groups: Counter[tuple[int, ...]] = Counter()
         self._count = 0
         self._calls = [Call(place) for place in range(NUM_RECORDS)]
@@ -119,6 +127,22 @@ class FlightRecorder:
         call._start = start = _perf_counter()
         _pack_into(self._memory, call._offset, index, number, num_bytes, peer, start, OPEN, words)
         return call
+
+    def record_of(self, call: Call) -> bytes:
+        """A copy of the record of a recent call."""
+        return bytes(self._memory[call._offset : call._offset + RECORD.size])
+
+    def repeat(self, record: bytes, traffic: TrafficCounter) -> Call:
+        """`begin` for another part of the operation of this record."""
+        _, number, num_bytes, peer, _, _, words = RECORD.unpack(record)
+        return self.begin(number, num_bytes, peer, words, traffic)
+
+    def on_device(self) -> tuple[Record | None, str]:
+        """The oldest operation that the GPU waits for, and an error of NCCL, if there is one. Any thread."""
+        looks = [queue.look() for queue in list(self.device_queues)]
+        records = [replace(decode_record(record, self._clock), ended=OPEN) for record, _ in looks if record]
+        error = next((error for _, error in looks if error), "")
+        return min(records, key=lambda record: record.index, default=None), error
 
     @property
     def open_call(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
@@ -24,6 +24,7 @@ class TrafficCounter:
     bytes_sent: int = 0
     seconds: float = 0.0
     on_timed: Callable[[float, float], None] | None = None  # called with start and seconds of each operation
+    device_wait: Callable[[], AbstractContextManager[object]] = nullcontext  # around each wait of a GPU's stream
 
     def add(self, start: float, seconds: float) -> None:
         """Count a period that was timed elsewhere."""

@@ -18,6 +18,8 @@ from hpctrain.launch.environment import local_process, slurm_job_id
 from hpctrain.resilience.peers import PeerWatch
 from hpctrain.resilience.stall import StallWatch, Then
 
+_LONGEST_TIMEOUT_SECONDS = 7 * 86400.0
+
 
 class Watchdog:
     """Flight recorder, stall watch and peer watch of this process, rank `rank` of `size`.
@@ -31,6 +33,7 @@ class Watchdog:
         self._watch: StallWatch | None = None
         self._temporary: Path | None = None
         self._after_loss: Then | None = None
+        atexit.register(self._close_nccl, os.getpid())  # runs after the stall watch has seen all ranks end
 
     def watch_stalls(self, comm: Communicator, seconds: float, then: Then, log: Path | None = None) -> None:
         """From now on report calls that take longer than `seconds`, also to `log`; then call `then`.
@@ -40,6 +43,8 @@ class Watchdog:
         """
         if not 0 < seconds < threading.TIMEOUT_MAX:
             return
+        timeout = max(self.recorder.device_timeout_seconds, 2 * seconds)
+        self.recorder.device_timeout_seconds = min(timeout, _LONGEST_TIMEOUT_SECONDS)
         if self._watch is not None:
             self._watch.watch_for(seconds, then, log)
             return
@@ -73,6 +78,11 @@ class Watchdog:
         """Record to a file that stays, in place of a temporary one. Raises OSError."""
         self.recorder.record_to(path)
         self._forget(os.getpid())
+
+    def _close_nccl(self, pid: int) -> None:
+        """In the same order on all ranks, because they wait for each other."""
+        while pid == os.getpid() and self.recorder.device_queues:
+            self.recorder.device_queues.pop().close()
 
     def _forget(self, pid: int) -> None:
         if pid == os.getpid() and self._temporary is not None:  # a forked process is not the one that records

@@ -243,7 +243,7 @@ def init(
     check: bool | None = None,
     stall_seconds: float | None = None,
     stall_action: Literal["report", "stop"] | None = None,
-    device_path: Literal["auto", "nccl", "cuda_aware", "staged"] | None = None,
+    device_path: Literal["auto", "nccl", "cuda_aware", "staged", "gloo"] | None = None,
     comm: MPI.Intracomm | None = None,
     thread_level: ThreadLevel | None = None,
 ) -> Group:
@@ -259,9 +259,9 @@ def init(
     they are in different calls, or wait for one that has ended, they end within seconds. All ranks must pass the same
     arguments.
 
-    `device_path` selects how arrays in GPU memory are combined: by NCCL ("nccl": through CuPy, with a GPU for each
-    rank), by a CUDA-aware MPI ("cuda_aware"), or in pieces through host memory ("staged"). The default "auto" is the
-    first of these that works in a test. `Group.describe_path` returns the choice.
+    `device_path` selects how arrays in GPU memory travel: by NCCL or RCCL ("nccl": with a GPU for each rank), by a
+    CUDA-aware MPI ("cuda_aware"), or through host memory ("staged"). The default "auto" is the first of these that
+    works in a test. `Group.describe_path` returns the choice. With "gloo", tensors on the CPU take the code of "nccl".
 
     `comm` is a communicator of mpi4py whose ranks are to be the world, for programs that use the other ranks for
     something else. All its ranks must call, and no others. Messages use a duplicate, which stays open.

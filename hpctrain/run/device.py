@@ -12,14 +12,9 @@ def use_torch_device(asked: str, group: Group) -> str:
     """The device of this rank for torch, e.g. "cuda:1", by `run.device`; "cuda" then also means this GPU."""
     import torch
 
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    if asked == "cuda" and not num_gpus:
+    if asked == "cuda" and not torch.cuda.is_available():
         raise EnvironmentProblem('run.device is "cuda", but torch does not find a GPU: use run.device=auto or cpu')
-    if asked == "cpu" or not num_gpus:
-        return "cpu"
-    device = f"cuda:{group.local_rank % num_gpus}"
-    torch.cuda.set_device(device)
-    return device
+    return "cpu" if asked == "cpu" else str(group.device)
 
 
 def describe_device(device: Any) -> str:

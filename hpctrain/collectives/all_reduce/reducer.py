@@ -14,13 +14,14 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of, package_of
+from hpctrain.arrays.library import device_arrays_of, dtype_name, gpu_arrays_of, library_of, package_of
 from hpctrain.collectives.all_reduce import choose, prepare
 from hpctrain.collectives.all_reduce.between_nodes import between_nodes
 from hpctrain.collectives.all_reduce.in_window import InWindow
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.collectives.calls import Calls
 from hpctrain.collectives.device.choose import DevicePaths
+from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.collectives.operands import check_writable
 from hpctrain.collectives.shared_arrays import SharedArrays, SharedLocation
@@ -71,6 +72,8 @@ class AllReducer:
         self._nodes = nodes
         self._arrays = arrays
         self._device_paths = device_paths
+        self._on_device = DeviceCollectives(nodes, device_paths)
+        self._takes_cpu_tensors = device_paths.chosen != "gloo"
         self._thresholds = thresholds
         self._in_window = InWindow(nodes, arrays, between=between_nodes)
 
@@ -80,8 +83,9 @@ class AllReducer:
         Must be called directly by a public method of `Group`, because the plan records the line that called this
         method. Returns whether there was a plan. The first `reduce` of a kind creates it.
         """
-        buffer = array if type(array) is _ndarray else library_of(array).view(array)
-        if buffer is None:
+        if type(array) is _ndarray:
+            buffer: Any = array
+        elif not self._takes_cpu_tensors or (buffer := library_of(array).view(array)) is None:
             return False
         dtype, num_bytes = buffer.dtype, buffer.nbytes
         plan: PlannedCall | None = None
@@ -123,6 +127,8 @@ class AllReducer:
             return
         if result and result[0].of_node:
             self._into_node(array, target, self._arrays.sharing(result[0]), op, algorithm)
+        elif gpu_arrays_of(target) is not None or self._device_paths.may_transport(target):
+            self._on_gpu(array, target, op, algorithm)
         elif (buffer := library.view(target)) is not None:
             if target is not array:
                 view = library_of(array).view(array)
@@ -131,12 +137,7 @@ class AllReducer:
             self._plan(self._plans, (), buffer, op, algorithm, prepared)
         else:
             check_writable("all_reduce", target)
-            if gpu_arrays_of(target) is not None:
-                self._on_gpu(array, target, op, algorithm)
-            else:
-                buffer = library_of(array).to_host(array)
-                self.reduce_buffer(buffer, op, algorithm)
-                library.from_host(buffer, target)
+            self._in_host_copy(array, target, op, algorithm)
 
     def reduce_buffer(self, buffer: Buffer, op: Op, algorithm: str = "auto") -> PreparedAllReduce:
         """Combine a contiguous buffer in place. All ranks.
@@ -194,16 +195,27 @@ class AllReducer:
         alike = place is not None and target.dtype == array.dtype and target.shape == array.shape
         return place if alike else None
 
+    def _in_host_copy(self, array: Any, target: Any, op: Op, algorithm: str) -> None:
+        buffer = library_of(array).to_host(array)
+        self.reduce_buffer(buffer, op, algorithm)
+        library_of(target).from_host(buffer, target)
+
     def _on_gpu(self, array: Any, target: Any, op: Op, algorithm: str) -> None:
-        """Combine into an array in GPU memory."""
-        arrays = gpu_arrays_of(target)
+        """Combine into an array in GPU memory, or one that Gloo carries."""
+        check_writable("all_reduce", target)
+        arrays = device_arrays_of(target)
         if target is not array:
-            if arrays and package_of(array) == package_of(target) and array.device == target.device:
+            if package_of(array) == package_of(target) and array.device == target.device:
                 with arrays.on_gpu_of(target):
                     arrays.write_back(arrays.flat(array), target)
             else:
                 library_of(target).from_host(library_of(array).to_host(array), target)
-        self._device_paths.all_reduce(target, op, lambda piece, by: self.reduce(piece, piece, by, algorithm))
+        if queued := self._on_device.all_reduce(target, op):
+            queued.run()
+        elif gpu_arrays_of(target) is None:
+            self._in_host_copy(target, target, op, algorithm)
+        else:
+            self._device_paths.all_reduce(target, op, lambda piece, by: self.reduce(piece, piece, by, algorithm))
 
     def _into_node(self, array: Any, target: Any, sharing: list[int], op: Op, algorithm: str) -> None:
         """Combine into a per-node array, of which each of the local ranks that share it writes its part."""

@@ -49,7 +49,7 @@ class SplitPhaseSum:
         if self._group.size == 1:
             return lambda: array
         total = library_of(array).empty(array, prod(array.shape)).reshape(array.shape)
-        buffer = None if self._barrier is None else library_of(total).view(total)
+        buffer = None if self._barrier is None or self._group.may_transport(total) else library_of(total).view(total)
         if buffer is None:
             total[...] = array
             return self._group.all_reduce_async(total, compare=False).wait

@@ -2,123 +2,158 @@
 
 `auto` uses the first of these that passes a test on every rank:
 
-    nccl         every rank has its own GPU, CuPy includes NCCL, and a test sum was correct
-    cuda_aware   a test with GPU memory, in a child process on every rank, was successful
+    nccl         every rank has its own GPU, and a test sum was correct: a `DeviceTransport`, for all operations
+    cuda_aware   a test with GPU memory, in a child process on every rank, was successful: for all-reduce
     staged       always
+
+`gloo` gives torch's tensors on the CPU a `DeviceTransport`, so that the code for GPUs can run without one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from typing import Any
 
-from hpctrain.arrays.gpu import GpuArrays, GpuMemory
-from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.arrays.library import device_arrays_of, gpu_arrays_of, package_of
+from hpctrain.collectives.calls import Calls
+from hpctrain.collectives.device import operations
+from hpctrain.collectives.device.backend import Backend, connect
 from hpctrain.collectives.device.cuda_aware import CudaAware, Prove
-from hpctrain.collectives.device.nccl import Nccl
-from hpctrain.collectives.device.path import DevicePath, HostAllReduce
+from hpctrain.collectives.device.path import DevicePath, HostAllReduce, agreed
 from hpctrain.collectives.device.staged import Allocate, StagedPath
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.operation import Op
-from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.errors import CommunicationError, EnvironmentProblem
 
-_BEFORE_STAGED = ("nccl", "cuda_aware")
+PATHS = ("auto", "nccl", "cuda_aware", "staged", "gloo")
 
 
 class DevicePaths:
     """The paths of a group, each opened on first use and kept until `close`."""
 
-    def __init__(
-        self, nodes: Nodes, traffic: TrafficCounter, allocate: Allocate, prove: Prove, chosen: str = "auto"
-    ) -> None:
+    def __init__(self, nodes: Nodes, calls: Calls, allocate: Allocate, prove: Prove, chosen: str = "auto") -> None:
         """Opens no path yet.
 
         Args:
-            nodes: the ranks of the group.
-            traffic: counts bytes that no communicator sees.
+            nodes, calls: of the group.
             allocate: allocates page-locked slots; see `StagedPath`.
             prove: tests whether MPI supports GPU memory; see `CudaAware`.
-            chosen: the default path.
+            chosen: one of `PATHS`.
         """
+        if chosen not in PATHS:
+            raise CommunicationError(f'unknown path "{chosen}" for arrays on GPUs: use one of {", ".join(PATHS)}')
         self.chosen = chosen
-        self._openers: Mapping[str, Callable[[int], DevicePath]] = {
-            "auto": self._open_best,
-            "nccl": lambda device: Nccl(nodes, device, traffic),
-            "cuda_aware": lambda device: CudaAware(nodes.comm, device, prove),
-            "staged": lambda device: StagedPath(allocate),
-        }
-        self._opened: dict[str, DevicePath] = {}
-        self._obstacles: list[str] = []
+        self._nodes = nodes
+        self._calls = calls
+        self._allocate = allocate
+        self._prove = prove
+        self._transports: dict[tuple[str, str], DeviceTransport] = {}  # by library and channel
+        self._over_mpi: DevicePath | None = None
+        self._obstacles: dict[str, str] = {}  # why "auto" has passed over the transport of a library, or a path
 
-    def all_reduce(self, array: Any, op: Op, host_all_reduce: HostAllReduce, path: str = "") -> None:
-        """Combine the GPU arrays of all ranks, in place. All ranks, with the same shape, dtype, `op` and `path`.
+    def may_transport(self, array: Any) -> bool:
+        """False if `transport` is known to be None. Any rank may ask."""
+        package = package_of(array)
+        if self.chosen == "gloo":
+            return package == "torch" and bool(array.is_cpu)
+        is_on_gpu = package == "cupy" or (package == "torch" and array.is_cuda)
+        return is_on_gpu and self.chosen in ("auto", "nccl") and package not in self._obstacles
 
-        Args:
-            array: a CuPy array or a torch tensor for which `gpu_arrays_of` is not None.
-            op: float16 and bfloat16 are combined in float32.
-            host_all_reduce: the group's all-reduce for a host buffer; called for pieces if the path is staged.
-            path: "auto", "nccl", "cuda_aware", "staged"; or "": the default one.
+    def transport(self, array: Any, channel: str = "") -> DeviceTransport | None:
+        """See `Group.transport`."""
+        if not self.may_transport(array):
+            return None
+        package = package_of(array)
+        if (package, channel) not in self._transports:
+            try:
+                self._transports[package, channel] = self._open_transport(array)
+            except EnvironmentProblem as problem:  # the same on all ranks
+                if self.chosen != "auto" or any(opened == package for opened, _ in self._transports):
+                    raise
+                self._obstacles[package] = str(problem)
+                return None
+        transport = self._transports[package, channel]
+        _check_device(array, transport.device)
+        return transport
 
-        Raises, on all ranks, CommunicationError for an unknown path, and for numbers that the path cannot combine;
-        EnvironmentProblem if this group cannot use the path.
+    def all_reduce(self, array: Any, op: Op, host_all_reduce: HostAllReduce) -> None:
+        """Combine GPU arrays that no transport carries, in place. All ranks, with the same shape, dtype and `op`.
+
+        `host_all_reduce` is the group's all-reduce for a host buffer; it is called for pieces if the path is staged.
+        Raises EnvironmentProblem on all ranks if this group cannot use the chosen path.
         """
-        arrays = _gpu_arrays(array)
+        op.check(operations.summed_dtype(array))
+        arrays, path = device_arrays_of(array), self._path_over_mpi(array)
         with arrays.on_gpu_of(array):
             flat = arrays.flat(array)
-            memory = arrays.memory(flat)
-            op.check(memory.dtype)
-            self._path(path or self.chosen, memory, op).all_reduce(arrays, flat, op, host_all_reduce)
+            path.all_reduce(arrays, flat, op, host_all_reduce)
             arrays.write_back(flat, array)
 
-    def describe(self, array: Any, path: str = "") -> str:
+    def describe(self, array: Any) -> str:
         """The path of `array` and, for "auto", why earlier ones are not used. Opens the path. All ranks."""
-        path = path or self.chosen
-        arrays = _gpu_arrays(array)
-        with arrays.on_gpu_of(array):
-            memory = arrays.memory(arrays.flat(array))
-        words = self._path(path, memory, Op.SUM).description
-        return "; ".join([words, *self._obstacles]) if path == "auto" else words
-
-    def _path(self, name: str, memory: GpuMemory, op: Op) -> DevicePath:
-        opened = self._open(name, memory.device)
-        if opened.device not in (None, memory.device):
-            raise CommunicationError(
-                f"the array is on GPU {memory.device}, but this group uses GPU {opened.device} of this rank: use "
-                'the path "staged", or another group (split)'
-            )
-        if opened.carries(memory.dtype, op):
-            return opened
-        if name == "auto":
-            return self._open("staged", memory.device)
-        raise CommunicationError(
-            f'the path "{name}" does not support {op.value} of {memory.dtype}: use "staged" or "auto"'
-        )
-
-    def _open(self, name: str, device: int) -> DevicePath:
-        if name not in self._openers:
-            raise CommunicationError(f'unknown path "{name}" for arrays on GPUs: use one of {", ".join(self._openers)}')
-        if name not in self._opened:
-            self._opened[name] = self._openers[name](device)
-        return self._opened[name]
-
-    def _open_best(self, device: int) -> DevicePath:
-        for name in _BEFORE_STAGED:
-            try:
-                return self._open(name, device)
-            except EnvironmentProblem as problem:  # the same on all ranks
-                self._obstacles.append(str(problem))
-        return self._open("staged", device)
+        if transport := self.transport(array):
+            return transport.description
+        if gpu_arrays_of(array) is None:
+            return "host"
+        return "; ".join([self._path_over_mpi(array).description, *self._obstacles.values()])
 
     def close(self) -> None:
         """Release the resources of the paths. All ranks."""
-        for path in {id(path): path for path in self._opened.values()}.values():
-            path.close()
-        self._opened.clear()
+        while self._transports:
+            self._transports.popitem()[1].close()
+        if self._over_mpi is not None:
+            self._over_mpi.close()
+            self._over_mpi = None
+
+    def _open_transport(self, like: Any) -> DeviceTransport:
+        comm, path = self._nodes.comm, "gloo" if self.chosen == "gloo" else "nccl"
+        backend = agreed(comm, path, lambda: self._backend(like))
+        if comm.size > 1:
+            places = comm.gather_objects(agreed(comm, path, backend.place))
+            _check_own_gpus(list(zip(self._nodes.topology.nodes, places, strict=True)))
+            connect(backend, comm, path)
+        return DeviceTransport(backend, comm.rank, self._calls)
+
+    def _backend(self, like: Any) -> Backend:
+        if package_of(like) == "cupy":
+            from hpctrain.collectives.device.cupy_backend import CupyNccl
+
+            return CupyNccl(like)
+        from hpctrain.collectives.device.torch_backend import TorchGloo, TorchNccl
+
+        ranks = self._calls.world_ranks, self._nodes.topology.num_nodes
+        seconds = self._calls.recorder.device_timeout_seconds
+        return TorchNccl(like, *ranks, seconds) if like.is_cuda else TorchGloo(like, *ranks, seconds)
+
+    def _path_over_mpi(self, array: Any) -> DevicePath:
+        # NCCL's guide warns that it may deadlock beside CUDA-aware MPI.
+        if self._over_mpi is None and self.chosen in ("auto", "cuda_aware") and not self.may_transport(array):
+            try:
+                self._over_mpi = CudaAware(self._nodes.comm, device_arrays_of(array).device(array), self._prove)
+            except EnvironmentProblem as problem:  # the same on all ranks
+                if self.chosen != "auto":
+                    raise
+                self._obstacles["cuda_aware"] = str(problem)
+        if self._over_mpi is None:
+            self._over_mpi = StagedPath(self._allocate)
+        _check_device(array, self._over_mpi.device)
+        return self._over_mpi
 
 
-def _gpu_arrays(array: Any) -> GpuArrays:
-    arrays = gpu_arrays_of(array)
-    if arrays is None:
-        raise CommunicationError(f"a {type(array).__qualname__} that is not in the memory of a GPU")
-    return arrays
+def _check_device(array: Any, used: int | None) -> None:
+    if used not in (None, device := device_arrays_of(array).device(array)):
+        raise CommunicationError(
+            f"the array is on GPU {device}, but this group uses GPU {used} of this rank: use "
+            'the path "staged", or another group (split)'
+        )
+
+
+def _check_own_gpus(places: list[tuple[int, str]]) -> None:
+    """Refuse two ranks on one GPU. `places` are the node and `Backend.place` of each rank."""
+    owners: dict[tuple[int, str], int] = {}
+    for rank, (node, gpu) in enumerate(places):
+        if gpu and (first := owners.setdefault((node, gpu), rank)) != rank:
+            raise EnvironmentProblem(
+                f'the path "nccl" for arrays on GPUs cannot be used: ranks {first} and {rank} share GPU {gpu} of '
+                f"node {node}, but NCCL needs one GPU per rank: use world.device, start fewer ranks, or use staged"
+            )

@@ -1,9 +1,9 @@
-"""CUDA-aware MPI: it gets the address in GPU memory, and sends the data itself.
+"""A ring all-reduce over CUDA-aware MPI: messages go from GPU memory to GPU memory, and the GPUs add.
 
-This path is only used after a test: an MPI without CUDA support would crash. So the test runs in a child process,
-`launch/cuda_probe.py`.
+MPI's own all-reduce is not used, because Open MPI copies the whole array to the host for it. This path is only used
+after a test: an MPI without GPU support would crash. So the test runs in a child process, `launch/cuda_probe.py`.
 
-Bytes sent per rank: depends on MPI; at least 2 (p-1)/p n for n bytes on p ranks.
+Steps: 2 (p-1), half of them with a wait for the GPU. Bytes sent per rank: 2 (p-1)/p n for n bytes on p ranks.
 """
 
 from __future__ import annotations
@@ -11,16 +11,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-import numpy as np
-
 from hpctrain.arrays.gpu import GpuArrays
+from hpctrain.arrays.library import library_of, namespace_of
+from hpctrain.collectives.agreement import require_same_call
 from hpctrain.collectives.device.path import HostAllReduce, agreed
-from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.communicator import Communicator, run, wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.layout.blocks import blocks
 
 Prove = Callable[[int], None]
 """Returns if a test shows that MPI reads and writes memory of that GPU on this rank; otherwise raises an error."""
+
+_MESSAGE_BYTES = 64 * 2**20  # limits the GPU memory for what arrives
 
 
 def unproved(device: int) -> NoReturn:
@@ -29,7 +32,7 @@ def unproved(device: int) -> NoReturn:
 
 
 class CudaAware:
-    """Implements `DevicePath` with the all-reduce of the MPI library."""
+    """Implements `DevicePath`."""
 
     def __init__(self, comm: Communicator, device: int, prove: Prove) -> None:
         """All ranks. Raises EnvironmentProblem on all of them if the test fails on one rank."""
@@ -38,22 +41,35 @@ class CudaAware:
         agreed(comm, "cuda_aware", lambda: prove(device))
         self.device = device
         self.description = f"cuda_aware ({comm.library})"
-        self._comm, self._native = comm, comm.native
-        self._size = comm.size
-
-    def carries(self, dtype: np.dtype[Any], op: Op) -> bool:
-        """Operations that MPI itself performs: for a minimum or maximum of floats it calls a function for host
-        memory.
-        """
-        return not op.may_meet_nan(dtype)
+        self._comm = comm
 
     def all_reduce(self, arrays: GpuArrays, flat: Any, op: Op, host_all_reduce: HostAllReduce) -> None:
         """See `DevicePath`."""
-        memory: Any = arrays.memory(flat)
-        arrays.ready(flat)
-        self._comm.barrier()
-        self._native.all_reduce(memory, op)
-        op.finish(flat, self._size)
+        size = self._comm.size
+        run(require_same_call(self._comm, f"all_reduce({op.value}) of {len(flat)} {arrays.memory(flat).dtype}"))
+        length = size * _MESSAGE_BYTES // flat.itemsize
+        for start in range(0, len(flat), length):
+            self._ring(arrays, flat[start : start + length], op)
+        op.finish(flat, size)
+
+    def _ring(self, arrays: GpuArrays, flat: Any, op: Op) -> None:
+        rank, size = self._comm.rank, self._comm.size
+        parts = [flat[cut] for cut in blocks(len(flat), size)]
+        arrived = library_of(flat).empty(flat, max(map(len, parts)))
+        combine = getattr(namespace_of(flat), op.ufunc.__name__)
+        arrays.ready(flat)  # MPI knows no streams
+        for step in range(size - 1):
+            total = parts[(rank - step - 1) % size]
+            self._pass_on(arrays.memory(parts[(rank - step) % size]), arrays.memory(arrived[: len(total)]))
+            combine(total, arrived[: len(total)], out=total)
+            arrays.ready(flat)
+        for step in range(size - 1):
+            self._pass_on(arrays.memory(parts[(rank - step + 1) % size]), arrays.memory(parts[(rank - step) % size]))
+
+    def _pass_on(self, sent: Any, received: Any) -> None:
+        comm = self._comm
+        arrival = [comm.irecv(received, (comm.rank - 1) % comm.size)] if received.size else []
+        wait_for(arrival + ([comm.isend(sent, (comm.rank + 1) % comm.size)] if sent.size else []))
 
     def close(self) -> None:
         """Does nothing."""

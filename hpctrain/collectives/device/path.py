@@ -1,11 +1,9 @@
-"""`DevicePath`, the interface of a path for arrays in GPU memory, and the test whether all ranks can use it."""
+"""`DevicePath`, an all-reduce of GPU arrays over MPI, and the test whether all ranks can use a path."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, cast
-
-import numpy as np
 
 from hpctrain.arrays.gpu import GpuArrays
 from hpctrain.comm.communicator import Buffer, Communicator
@@ -28,9 +26,6 @@ class DevicePath(Protocol):
     @property
     def device(self) -> int | None:
         """The number of the only GPU whose arrays this path supports; None if it supports all."""
-
-    def carries(self, dtype: np.dtype[Any], op: Op) -> bool:
-        """Whether this path can combine numbers of this dtype; the same on all ranks."""
 
     def all_reduce(self, arrays: GpuArrays, flat: Any, op: Op, host_all_reduce: HostAllReduce) -> None:
         """Combine the flat array (see `arrays.gpu`) of all ranks, in place, on the current GPU. All ranks.

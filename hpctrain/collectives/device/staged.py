@@ -54,10 +54,6 @@ class StagedPath:
         self._copies: dict[tuple[str, int], Copies] = {}
         self.description = f"staged (through host memory, {piece_bytes / 2**20:g} MiB at a time)"
 
-    def carries(self, dtype: np.dtype[Any], op: Op) -> bool:
-        """The same numbers as on the host."""
-        return True
-
     def all_reduce(self, arrays: GpuArrays, flat: Any, op: Op, host_all_reduce: HostAllReduce) -> None:
         """See `DevicePath`. Returns after all transfers are complete."""
         memory = arrays.memory(flat)

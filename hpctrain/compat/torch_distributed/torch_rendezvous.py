@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import atexit
-import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 from typing import Any
 
-from torch._C._distributed_c10d import Store, TCPStore
+from torch._C._distributed_c10d import Store
 from torch.distributed import GroupMember
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.collectives.device.torch_store import common_store
 from hpctrain.collectives.group import Group
 from hpctrain.comm.local.rendezvous import meet
 from hpctrain.compat.torch_distributed.torch_process_group import HpctrainProcessGroup
@@ -22,7 +22,6 @@ from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.world import init, joined
 
-_SECONDS_TO_CONNECT = 2.0  # for each address of rank 0
 _MPI_TIMEOUT = timedelta(minutes=30)  # torch passes no timeout to the backend "mpi"
 
 Rendezvous = Iterator[tuple[Store, int, int]]
@@ -99,30 +98,4 @@ def env_rendezvous(original: Callable[..., Rendezvous]) -> Callable[..., Rendezv
 
 def meet_at_store(world: Group) -> tuple[Store, int, int]:
     """A TCPStore on rank 0, at a free port; returned with this rank and the number of ranks. All ranks."""
-    server, addresses = None, []
-    if world.rank == 0:
-        server = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
-        addresses = [("localhost", server.port)] if world.num_nodes == 1 else [(a, server.port) for a in _addresses()]
-    addresses = world.comm.gather_objects(addresses)[0]
-    for host, port in addresses if server is None else ():
-        with suppress(OSError):
-            socket.create_connection((host, port), _SECONDS_TO_CONNECT).close()
-            server = TCPStore(host, port, is_master=False)
-            break
-    if not all(world.comm.gather_objects(server is not None)):
-        raise EnvironmentProblem(
-            f"all ranks must be able to connect to rank 0 at {addresses}: check MASTER_ADDR and MASTER_PORT"
-        )
-    assert server is not None
-    return server, world.rank, world.size
-
-
-def _addresses() -> list[str]:
-    """The addresses of this host: by its name, and the source address of its messages."""
-    found = [socket.gethostname()]
-    with suppress(OSError):
-        found += [str(address[0]) for *_, address in socket.getaddrinfo(found[0], None, type=socket.SOCK_STREAM)]
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect(("198.51.100.1", 9))  # sends nothing
-        found.append(probe.getsockname()[0])
-    return list(dict.fromkeys(found))
+    return common_store(world.comm, world.num_nodes), world.rank, world.size

@@ -64,8 +64,9 @@ class Comm(Section):
     bucket_bytes: int = Field(
         4 * 2**20, ge=1, description="gradients are sent in buckets of about this many bytes, and at least one array"
     )
-    device_path: Literal["auto", "nccl", "cuda_aware", "staged"] = Field(
+    device_path: Literal["auto", "nccl", "cuda_aware", "staged", "gloo"] = Field(
         "auto",
-        description="how gradients on GPUs are averaged: by NCCL (needs CuPy, and one GPU per rank), by an MPI "
-        "that reads GPU memory, or in pieces through host memory; auto: the first of these that works here",
+        description="how arrays on GPUs travel: by NCCL or RCCL (one GPU per rank), by an MPI that reads GPU memory, "
+        "or in pieces through host memory; auto: the first of these that works here; gloo: tensors on the CPU take "
+        "the code of nccl, to try it without a GPU",
     )

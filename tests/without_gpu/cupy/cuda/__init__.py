@@ -278,6 +278,11 @@ class Event:
     def __init__(self, block: bool = False, disable_timing: bool = False, interprocess: bool = False) -> None:
         self.work: dict[Queue, int] = {}
 
+    @property
+    def done(self) -> bool:
+        """Kernels compute at once. It orders nothing, so that a thread that asks hides no race."""
+        return True
+
     def synchronize(self) -> None:
         TOTALS["waited"] += 1
         for queue, number in self.work.items():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import tempfile
+import threading
 import time
+from collections import Counter
 from functools import reduce
 from pathlib import Path
 from secrets import token_hex
@@ -13,7 +15,8 @@ import numpy as np
 from cupy.cuda import CURRENT, FAR, NULLS, QUEUES, memory_at
 
 available = True
-TYPES = {"INT8": 0, "UINT8": 1, "INT32": 2, "UINT32": 3, "INT64": 4, "UINT64": 5, "FLOAT32": 7, "FLOAT64": 8}
+NAMES = ("INT8", "UINT8", "INT32", "UINT32", "INT64", "UINT64", "FLOAT16", "FLOAT32", "FLOAT64")
+TYPES = {name: number for number, name in enumerate(NAMES)}
 OPS = {"SUM": (0, np.add), "PROD": (1, np.multiply), "MAX": (2, np.fmax), "MIN": (3, np.fmin)}
 FOLDERS: list[tempfile.TemporaryDirectory[str]] = []  # gone at the end of the process
 LONGEST_WAIT = 60.0  # seconds
@@ -30,51 +33,112 @@ def get_unique_id() -> bytes:
     return FOLDERS[-1].name.encode().ljust(128, b"\0")
 
 
-class NcclCommunicator:
-    """Ranks meet in the folder that the identity names."""
+class NcclError(RuntimeError):
+    """What CuPy raises for an error of NCCL."""
 
-    wrong = 0  # is added to every result
+
+GROUP = threading.local()
+
+
+def groupStart() -> None:
+    GROUP.arrivals = []
+
+
+def groupEnd() -> None:
+    for arrive in vars(GROUP).pop("arrivals"):
+        arrive()
+
+
+def _used(pointer, count, datatype, stream, writes):
+    """The numbers at an address; their use counts as work of that stream."""
+    dtype = np.dtype(NAMES[datatype].lower())
+    queue = next(queue for queue in [NULLS[CURRENT.device], *QUEUES] if id(queue) == stream or not stream)
+    memory, found = memory_at(pointer, count * dtype.itemsize)
+    queue.add([(memory, pointer - FAR, pointer - FAR + found.size, writes)])
+    return found.view(dtype)
+
+
+class NcclCommunicator:
+    """Ranks meet in the folder that the identity names. Calls compute at once, and wait for other ranks."""
+
+    wrong = 0  # is added to every reduction
+    error = ""  # asynchronous
 
     def __init__(self, ndev: int, commId: bytes, rank: int) -> None:
         assert len(commId) == 128
         self._folder, self._size, self._rank = Path(commId.rstrip(b"\0").decode()), ndev, rank
-        self._calls = 0
-        self._exchange(np.zeros(0))
+        self._counts = Counter()  # of the files from one rank to another, by kind
+        self._gather("init", np.zeros(0))
 
-    def allReduce(self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int) -> None:
-        """Computes at once, and counts as work of that stream."""
-        dtype = next(np.dtype(name.lower()) for name, number in TYPES.items() if number == datatype)
-        combine = next(function for number, function in OPS.values() if number == op)
-        if not count:
-            return
-        queue = next(queue for queue in [NULLS[CURRENT.device], *QUEUES] if id(queue) == stream or not stream)
-        (source, mine), (target, result) = (
-            memory_at(pointer, count * dtype.itemsize) for pointer in (sendbuf, recvbuf)
-        )
-        queue.add(
-            (memory, pointer - FAR, pointer - FAR + mine.size, writes)
-            for memory, pointer, writes in ((source, sendbuf, False), (target, recvbuf, True))
-        )
-        total = reduce(combine, self._exchange(mine.view(dtype)))
-        result.view(dtype)[...] = total + dtype.type(self.wrong)
+    def allReduce(self, sendbuf, recvbuf, count, datatype, op, stream):
+        total = self._combine("allReduce", _used(sendbuf, count, datatype, stream, False), op)
+        _used(recvbuf, count, datatype, stream, True)[...] = total
 
-    def _exchange(self, mine: np.ndarray) -> list[np.ndarray]:
-        """The arrays of all ranks."""
-        self._calls += 1
-        unfinished = self._folder / token_hex(8)
-        with unfinished.open("wb") as file:
-            np.save(file, mine)
-        unfinished.rename(self._file(self._calls, self._rank))
-        files = [self._file(self._calls, rank) for rank in range(self._size)]
-        deadline = time.monotonic() + LONGEST_WAIT
-        while not all(file.exists() for file in files):
-            assert time.monotonic() < deadline, f"rank {self._rank} waits for others in call {self._calls} of NCCL"
-            time.sleep(1e-4)
-        self._file(self._calls - 1, self._rank).unlink(missing_ok=True)  # who has come here has read it
-        return [np.load(file) for file in files]
+    def reduce(self, sendbuf, recvbuf, count, datatype, op, root, stream):
+        total = self._combine(f"reduce to {root}", _used(sendbuf, count, datatype, stream, False), op)
+        if self._rank == root:
+            _used(recvbuf, count, datatype, stream, True)[...] = total
 
-    def _file(self, call: int, rank: int) -> Path:
-        return self._folder / f"{call}-{rank}.npy"
+    def reduceScatter(self, sendbuf, recvbuf, recvcount, datatype, op, stream):
+        total = self._combine("reduceScatter", _used(sendbuf, recvcount * self._size, datatype, stream, False), op)
+        _used(recvbuf, recvcount, datatype, stream, True)[...] = total.reshape(self._size, -1)[self._rank]
+
+    def allGather(self, sendbuf, recvbuf, count, datatype, stream):
+        parts = self._gather("allGather", _used(sendbuf, count, datatype, stream, False))
+        _used(recvbuf, count * self._size, datatype, stream, True)[...] = np.concatenate(parts)
+
+    def broadcast(self, sendbuff, recvbuff, count, datatype, root, stream):
+        arrays = self._gather(f"broadcast from {root}", _used(sendbuff, count, datatype, stream, False))
+        _used(recvbuff, count, datatype, stream, self._rank != root)[...] = arrays[root]
+
+    def send(self, sendbuf, count, datatype, peer, stream):
+        assert hasattr(GROUP, "arrivals"), "a message outside a group may wait for its receiver"
+        self._write("message", "send", _used(sendbuf, count, datatype, stream, False), peer)
+
+    def recv(self, recvbuf, count, datatype, peer, stream):
+        target = _used(recvbuf, count, datatype, stream, True)
+        GROUP.arrivals.append(lambda: np.copyto(target, self._read("message", "send", target, peer)))
+
+    def check_async_error(self):
+        if self.error:
+            raise NcclError(self.error)
+
+    def abort(self):
+        """Nothing is under way."""
 
     def destroy(self) -> None:
         """The folder is left: another rank may still read what lies there."""
+
+    def _combine(self, call, mine, op):
+        combine = next(function for number, function in OPS.values() if number == op)
+        with np.errstate(all="ignore"):  # padding is not initialised
+            return reduce(combine, self._gather(f"{call} {op}", mine)) + mine.dtype.type(self.wrong)
+
+    def _gather(self, call, mine):
+        """The arrays of all ranks."""
+        for rank in range(self._size):
+            if rank != self._rank:
+                self._write("collective", call, mine, rank)
+        return [
+            mine if rank == self._rank else self._read("collective", call, mine, rank) for rank in range(self._size)
+        ]
+
+    def _write(self, kind, call, array, dest):
+        unfinished = self._folder / token_hex(8)
+        unfinished.write_bytes(f"{call} of {array.size} {array.dtype}\n".encode() + array.tobytes())
+        unfinished.rename(self._next_file(kind, self._rank, dest))
+
+    def _read(self, kind, call, like, source):
+        file, deadline = self._next_file(kind, source, self._rank), time.monotonic() + LONGEST_WAIT
+        while not file.exists():
+            assert time.monotonic() < deadline, f"rank {self._rank} waits for rank {source} in NCCL's {call}"
+            time.sleep(1e-4)
+        theirs, _, numbers = file.read_bytes().partition(b"\n")
+        file.unlink()
+        own = f"{call} of {like.size} {like.dtype}"
+        assert theirs.decode() == own, f"rank {source} calls {theirs.decode()}, and rank {self._rank} {own}"
+        return np.frombuffer(numbers, like.dtype)
+
+    def _next_file(self, *key):
+        self._counts[key] += 1
+        return self._folder / "-".join(map(str, (*key, self._counts[key])))
