@@ -80,7 +80,7 @@ class Record:
         if self.dtype:
             words += f" of {self.dtype} x {self.num_bytes // _itemsize(self.dtype)}"
         if self.peer != NOBODY:
-            words += f", {'to' if 'send' in self.name else 'from'} rank {self.peer}"
+            words += f", {'to' if 'send' in self.name or self.op else 'from'} rank {self.peer}"
         return words
 
     @property
@@ -97,6 +97,11 @@ class Record:
     def meets(self, other: Record) -> bool:
         """Whether two records, of different ranks, belong to the same collective."""
         return self.collective == other.collective
+
+    @property
+    def is_on_device(self) -> bool:
+        """Whether it is an operation of a `DeviceTransport`, which nothing has compared with those of other ranks."""
+        return self.name.startswith("device ")
 
     @property
     def is_training(self) -> bool:

@@ -20,6 +20,7 @@ NUM_BYTES = 2048
 
 _LONG_SECONDS = 2.0
 _MOST_GROUPS = 16
+_LONGEST_ERROR = 160  # characters
 _MOST_CALLS = 3  # maximum number of calls of each kind in a message
 
 
@@ -30,7 +31,7 @@ class RankStatus:
     Attributes:
         rank: in the world.
         time: seconds since 1970 by the clock of that rank, as in its flight record.
-        inside: its open calls, outermost first.
+        inside: its open calls, outermost first; then the operation that its GPU waits for.
         last: its last collective of each group, open or completed.
         place: the user's function that its main thread executes; "": unknown.
         stack: of its main thread, outermost first; empty: unknown.
@@ -38,6 +39,7 @@ class RankStatus:
         delayed_until: the time until which it may have to wait for its data.
         failure: see `FlightRecorder`.
         num_calls: number of collectives that it has begun, by group; only of a rank that divides the model of a loop.
+        device_error: an asynchronous error of NCCL.
     """
 
     rank: int
@@ -50,11 +52,13 @@ class RankStatus:
     delayed_until: float = 0.0
     failure: str = ""
     num_calls: Mapping[str, int] = field(default_factory=dict)
+    device_error: str = ""
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the rank has ended, or has been in a call for seconds, so that others may wait in vain."""
-        return self.ended or any(self.time - call.started > _LONG_SECONDS for call in self.inside)
+        """Whether the rank has ended or failed, or has been in a call for seconds, so that others may wait in vain."""
+        is_waiting = any(self.time - call.started > _LONG_SECONDS for call in self.inside)
+        return self.ended or bool(self.device_error) or is_waiting
 
     @classmethod
     def of_log(cls, log: FlightLog, moment: float) -> RankStatus:
@@ -74,6 +78,9 @@ class RankStatus:
         status = cls.of_log(recorder.log(), recorder.now())
         status = replace(status, place=place(user_frame(frame)), stack=stack(frame))
         status = replace(status, failure=recorder.failure, num_calls=recorder.num_calls(_MOST_GROUPS))
+        awaited, error = recorder.on_device()
+        inside = [*status.inside, awaited] if awaited else status.inside
+        status = replace(status, inside=inside, device_error=error[:_LONGEST_ERROR])
         return replace(status, ended=ended, delayed_until=recorder.delayed_until)
 
     def encode(self) -> bytes:

@@ -11,6 +11,8 @@ A stall is reported at most 1/8 of `seconds` late. The cost is two messages of 2
 
 A rank that has been in the same call for some seconds, or has ended, sends its status at once. So ranks that can never
 continue are noticed long before `seconds`: those in different collectives, and those that wait for one that has ended.
+
+A rank also counts as waiting while its GPU waits for an operation of NCCL. An error of NCCL ends the job at once.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError, DeadlockError
 from hpctrain.printable import say
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
-from hpctrain.resilience.stall_report import RanksView, headline, report
+from hpctrain.resilience.stall_report import RanksView, device_errors, headline, report, report_of_errors
 
 BEATS = 8
 """Number of messages of a rank in the time after which a call is a stall."""
@@ -73,6 +75,7 @@ class StallWatch:
         self._departures: dict[int, Request] = {}
         self._reported: set[tuple[str, int, str, str] | tuple[int, int]] = set()  # the calls of the last report
         self._is_deadlock = False  # whether there seems to be one, which is not reported yet
+        self._has_reported_errors = False
         self._ended = False
         self._over = False
         self._wake = threading.Event()
@@ -130,7 +133,9 @@ class StallWatch:
             self._wake.clear()
             if self._over:
                 return
-            now, before, call = time.perf_counter(), call, self._recorder.open_call
+            awaited, error = self._recorder.on_device()
+            is_urgent = is_urgent or bool(error)
+            now, before, call = time.perf_counter(), call, awaited.index if awaited else self._recorder.open_call
             looks = looks + 1 if call and call == before else 0
             if is_urgent or now >= due or looks == _URGENT_LOOKS or self._listen(now) or self._is_deadlock:
                 self.beat(now)
@@ -218,6 +223,12 @@ class StallWatch:
     def _report_stalls(self, now: float) -> None:
         """Report the calls that take too long, unless one of them was in the report before."""
         view = self._view(now)
+        if errors := device_errors(view):
+            if not self._has_reported_errors:
+                self._has_reported_errors = True
+                self._report(report_of_errors(view))
+                self._then(DeadlockError(errors))
+            return
         deadlock = view.deadlock()
         self._is_deadlock = deadlock is not None and deadlock[0].seconds < _DEADLOCK_SECONDS
         if self._is_deadlock:

@@ -17,6 +17,7 @@ _SAME_ON_ALL = (
     "them, as in `norm = p.norm()` or `state = hpctrain.state_dict(model)` before `if rank == 0:`, or inside `with "
     "hpctrain.consensus(model):`"
 )
+_NCCL_ADVICE = "Run with NCCL_DEBUG=INFO, and test the GPUs and their network with `hpctrain doctor --gpu`"
 
 
 class WaitingRank(NamedTuple):
@@ -77,6 +78,8 @@ class RanksView:
                     why = f"Rank {rank} has ended before this call"
                     return waiting, f"{why}. {_SAME_ON_ALL}" if self.statuses[waiting.rank].num_calls else why
             first = collectives.setdefault((call.group, call.number), waiting)
+            if call.is_on_device and first.call.what != call.what:
+                return first, f"Rank {waiting.rank} is in {call.what} instead: NCCL needs the same call on all ranks"
             if first.rank != waiting.rank and first.call.form != call.form and not call.is_training:
                 return first, (
                     f"Rank {waiting.rank} is in {call.what} instead: all ranks must make the same call, and either all "
@@ -132,7 +135,21 @@ def headline(view: RanksView, longest: WaitingRank) -> str:
     elif others := view.waiting_for_nobody():  # for a message, the cause may be a rank at the end of a chain of waits
         cause = f", and {named(others)} {'waits' if len(others) == 1 else 'wait'} for nobody"
     words = f"rank {longest.rank} has waited for {longest.seconds:.0f} s in {longest.call.words}{cause}"
+    if longest.call.is_on_device and longest.call.number and not view.not_in(longest.call):
+        words += f". {_NCCL_ADVICE}"
     return ". ".join(filter(None, [words, _failures(view) or _uneven(view)]))
+
+
+def device_errors(view: RanksView) -> str:
+    """The asynchronous errors of NCCL in one line; empty if there are none."""
+    failed = [(rank, status.device_error) for rank, status in sorted(view.statuses.items()) if status.device_error]
+    return f"NCCL has failed: {listed_by_rank(failed)}. {_NCCL_ADVICE}" if failed else ""
+
+
+def report_of_errors(view: RanksView) -> str:
+    """The `device_errors`, and the state of every rank if one waits."""
+    waiting = view.waiting()
+    return "\n".join([f"hpctrain: {device_errors(view)}.", *(states(view, waiting[0].call) if waiting else [])])
 
 
 def _failures(view: RanksView) -> str:
@@ -206,7 +223,9 @@ def _state(view: RanksView, rank: int, call: Record) -> tuple[str, float]:
         words = f"no answer: it is stopped, dead, or in code that holds the interpreter lock; last message {doing}"
         return words, status.time
     if status.inside:
-        return f"in {status.inside[0].words}", status.inside[0].started
+        first, last = status.inside[0], status.inside[-1]
+        on_gpu = f"; its GPU in {last.words}" if last.is_on_device and not first.is_on_device else ""
+        return f"in {first.words}{on_gpu}", first.started
     return (f"in {status.place}; " if status.place else "") + _why_not(status, call), 0.0
 
 
