@@ -16,7 +16,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, library_of
+from hpctrain.arrays.library import bits_of, dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.agreement import SHORT_BYTES, require_same_call
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
@@ -190,7 +190,7 @@ def all_to_all(
 
 def broadcast(comm: Communicator, array: Any, root: int) -> ArraySteps[None, Any]:
     """The array, which becomes that of `root`. All ranks."""
-    buffer, result = _filled_in_place(array)
+    buffer, result = _filled_in_place(array, is_read=comm.rank == root)
     return ArraySteps(broadcast_steps(comm, buffer, root), result)
 
 
@@ -201,17 +201,24 @@ def send(comm: Communicator, array: Any, dest: int, tag: int, read: Read = copie
     return ArrayTransfer(sent, buffer.nbytes, lambda _: None)
 
 
-def recv(comm: Communicator, array: Any, source: int, tag: int, queue: deque[object]) -> ArraySteps[None, Any]:
+def recv(
+    comm: Communicator, array: Any, source: int, tag: int, queue: deque[object], library: str = ""
+) -> ArraySteps[bool, Any]:
     """The array, once it is filled; see `receive_labelled`."""
-    buffer, result = _filled_in_place(array)
-    return ArraySteps(receive_labelled(comm, buffer, array, source, tag, queue), result)
+    buffer, result = _filled_in_place(array, is_read=False)
+    return ArraySteps(receive_labelled(comm, buffer, array, source, tag, queue, library), result)
 
 
-def _in_place(array: Any) -> tuple[np.ndarray, Callable[[], Any]]:
+def _in_place(array: Any, *, is_read: bool = True) -> tuple[np.ndarray, Callable[[], Any]]:
     """A host buffer with the contents of `array`, and a function that copies the buffer back and returns `array`."""
     library = library_of(array)
     view = library.view(array)
-    buffer = library.to_host(array) if view is None else view
+    if view is not None:
+        buffer = view
+    elif is_read or gpu_arrays_of(array) is None:
+        buffer = library.to_host(array)
+    else:
+        buffer = np.empty(array.shape, dtype_name(array.dtype))
 
     def write() -> Any:
         if view is None:
@@ -233,9 +240,9 @@ def _combined_in_place(comm: Communicator, array: Any, op: Op) -> tuple[np.ndarr
     return buffer, result
 
 
-def _filled_in_place(array: Any) -> tuple[np.ndarray, Callable[[object], Any]]:
+def _filled_in_place(array: Any, *, is_read: bool) -> tuple[np.ndarray, Callable[[object], Any]]:
     """A buffer for messages with the contents of `array`, and a function that copies it back and returns `array`."""
-    buffer, write = _in_place(bits_of(array))
+    buffer, write = _in_place(bits_of(array), is_read=is_read)
 
     def result(_: object) -> Any:
         write()

@@ -22,6 +22,7 @@ from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, Pa
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.collectives.device.cuda_aware import Prove, unproved
+from hpctrain.collectives.device.messages import DeviceMessages
 from hpctrain.collectives.device.operations import Queued
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
@@ -141,6 +142,7 @@ class Group:
         self._receives = defaultdict(deque)
         self._device_paths = DevicePaths(self.nodes, self.calls, self._allocate_shared, prove, device_path)
         self._on_device = DeviceCollectives(self.nodes, self._device_paths)
+        self._device_messages = DeviceMessages(self.comm, self._device_paths)
         self._gpu_rank = self.local_rank if parent is None else parent._gpu_rank
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
@@ -262,7 +264,10 @@ class Group:
         self._check_rank(dest)
         check_readable("send", array)
         with self.calls.message("send", array, dest):
-            array_steps.send(self.comm, array, dest, USER_TAGS + tag, on_host).run()
+            if self._device_messages.may_carry(array, dest):
+                self._device_messages.send(self, array, dest, USER_TAGS + tag)
+            else:
+                array_steps.send(self.comm, array, dest, USER_TAGS + tag, on_host).run()
 
     def recv(self, array: Any, source: int, tag: int = 0) -> Any:
         """Receive an array of the same shape and dtype from rank `source` into `array`. Returns `array`.
@@ -272,6 +277,8 @@ class Group:
         self._check_rank(source)
         check_writable("recv", array)
         with self.calls.message("recv", array, source):
+            if self._device_messages.may_carry(array, source):
+                return self._device_messages.recv(self, array, source, USER_TAGS + tag, self._receives[source, tag])
             return array_steps.recv(self.comm, array, source, USER_TAGS + tag, self._receives[source, tag]).run()
 
     def barrier(self) -> None:
@@ -337,7 +344,7 @@ class Group:
         return self._started(call, "barrier", NOTHING, steps)
 
     def send_async(self, array: Any, dest: int, tag: int = 0) -> GroupRequest[None]:
-        """Start `send`; rank `dest` calls `recv` or `recv_async`."""
+        """Start `send`; rank `dest` calls `recv` or `recv_async`. An array on a GPU goes through the host."""
         self._check_rank(dest)
         check_readable("send_async", array)
         with self.calls.message("send_async", array, dest) as call:
@@ -442,6 +449,7 @@ class Group:
             self.worker.close()
         self._all_reducer.close()
         self.calls.close()
+        self._device_messages.close()
         self._device_paths.close()
         self.nodes.close()
         self.comm.close()

@@ -15,7 +15,7 @@ from hpctrain.collectives.agreement import fingerprint
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.comm.background import Condition, Expected
-from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps
+from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps, wait_for
 from hpctrain.comm.rank_ranges import listed_by_rank
 from hpctrain.errors import CommunicationError
 
@@ -23,6 +23,7 @@ _HEADER = np.dtype([("length", np.int64), ("fingerprint", np.int64), ("kind", "S
 """The header of an array: its length, and a text with its dtype and shape, whose fingerprint covers what is cut."""
 _LABEL_BYTES = _HEADER.itemsize
 _TOGETHER_BYTES = 8 * 1024  # up to this size an array is sent in one message with its label
+_ANSWER_TAG = 1023  # the last of those that a group keeps from users
 
 
 def sendable(buffer: np.ndarray) -> Buffer:
@@ -108,13 +109,24 @@ def send_labelled(comm: Communicator, buffer: Buffer, like: Any, dest: int, tag:
     return (comm.isend(np.frombuffer(label + buffer.tobytes(), np.uint8), dest, tag),)
 
 
+def offer(comm: Communicator, array: Any, dest: int, tag: int, library: str) -> bool:
+    """Send only the label of a long array. Returns whether the receiver takes it by the NCCL of that library.
+
+    Otherwise the caller sends the contents, with the same tag.
+    """
+    label, answer = _offer_label(array, library), np.empty(1, np.uint8)
+    wait_for([comm.irecv(answer, dest, _ANSWER_TAG), comm.isend(np.frombuffer(label, np.uint8), dest, tag)])
+    return bool(answer[0])
+
+
 def receive_labelled(
-    comm: Communicator, buffer: Buffer, like: Any, source: int, tag: int, queue: deque[object]
-) -> Steps[None]:
+    comm: Communicator, buffer: Buffer, like: Any, source: int, tag: int, queue: deque[object], library: str = ""
+) -> Steps[bool]:
     """The steps that fill a contiguous buffer, for the contents of `like`, with what rank `source` sends.
 
-    `queue` are the receives from the same rank with the same tag that have not received their label. Raises
-    CommunicationError if the sender has another dtype or shape.
+    They return False if they have accepted an `offer` for this `library` instead. `queue` are the receives from the
+    same rank with the same tag that have not received their label. Raises CommunicationError if the sender has another
+    dtype or shape.
     """
     expected = _label(like.dtype, like.shape, buffer.nbytes)
     into: np.ndarray = buffer.reshape(-1).view(np.uint8)
@@ -126,6 +138,12 @@ def receive_labelled(
         first = np.empty(_LABEL_BYTES + _TOGETHER_BYTES, np.uint8)
         yield Expected(comm.irecv(first, source, tag, at_least=_LABEL_BYTES))
         label = first[:_LABEL_BYTES].tobytes()
+        if label != expected and (offered := -_lengths(np.frombuffer(label, _HEADER))[0]) > 0:
+            accepts = label == _offer_label(like, library)
+            yield comm.isend(np.array([accepts], np.uint8), source, _ANSWER_TAG)
+            if accepts:
+                return False
+            label = np.array([_header(offered, _kinds(np.frombuffer(label, _HEADER))[0])], _HEADER).tobytes()
         if label != expected:
             into = np.empty(_lengths(np.frombuffer(label, _HEADER))[0], np.uint8)
         rest = comm.irecv(into, source, tag) if into.size > _TOGETHER_BYTES else None
@@ -138,6 +156,14 @@ def receive_labelled(
     if label != expected:
         sent, own = _kinds(np.frombuffer(label + expected, _HEADER))
         raise CommunicationError(f"rank {source} has sent {sent}, but this rank receives it as {own}")
+    return True
+
+
+def _offer_label(array: Any, library: str) -> bytes:
+    """A label with a negative length, whose fingerprint covers the library."""
+    header = np.frombuffer(_label(array.dtype, array.shape, -array.nbytes), _HEADER).copy()
+    header["fingerprint"] ^= fingerprint(library)
+    return header.tobytes()
 
 
 @lru_cache

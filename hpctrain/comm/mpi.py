@@ -12,7 +12,6 @@ import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import cache
 from itertools import accumulate
 from typing import Any, ClassVar, NoReturn, TypeVar, cast
@@ -26,7 +25,6 @@ mpi4py.rc.finalize = True  # all the same, at the end of the process
 
 from mpi4py import MPI  # noqa: E402
 
-from hpctrain.arrays.gpu import GpuMemory  # noqa: E402
 from hpctrain.comm.backoff import Backoff, idle  # noqa: E402
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce, bytes_of, flush_output  # noqa: E402
 from hpctrain.comm.operation import Op  # noqa: E402
@@ -89,17 +87,12 @@ def _as_one_element(post: Callable[..., MPI.Request], buffer: Buffer, peer: int,
         piece.Free()
 
 
-def _pieces(buffer: Any) -> Sequence[Any]:
-    """Consecutive parts of at most `MOST_BYTES` of a `Buffer` or of `GpuMemory`, with its dtype."""
+def _pieces(buffer: Buffer) -> Sequence[Buffer]:
+    """Consecutive parts of at most `MOST_BYTES` of a `Buffer`, with its dtype."""
     if buffer.nbytes <= MOST_BYTES:
         return (buffer,)
     itemsize = buffer.dtype.itemsize
     starts = range(0, buffer.size, length := MOST_BYTES // itemsize)
-    if isinstance(buffer, GpuMemory):
-        return [
-            replace(buffer, pointer=buffer.pointer + start * itemsize, size=min(length, buffer.size - start))
-            for start in starts
-        ]
     flat = np.frombuffer(bytes_of(buffer), buffer.dtype)
     return [flat[start : start + length] for start in starts]
 

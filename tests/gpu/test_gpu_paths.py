@@ -11,25 +11,13 @@ from libraries import combined, operations, rounded, whole_numbers
 
 import hpctrain
 from hpctrain.arrays.library import gpu_arrays_of
-from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.staged import StagedPath
-from hpctrain.errors import CommunicationError, EnvironmentProblem
+from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.cuda_probe import CudaDriver, prove_cuda_aware
 
 pytestmark = pytest.mark.gpu
 
 PIECE_BYTES = 64 * 1024
-
-
-@pytest.fixture
-def paths(group: hpctrain.Group) -> Iterator[DevicePaths]:
-    made = DevicePaths(group.nodes, group.traffic, lambda num_bytes: group.shared_array(num_bytes, np.uint8), no_proof)
-    yield made
-    made.close()
-
-
-def no_proof(device: int) -> None:
-    raise EnvironmentProblem("not asked for here")
 
 
 @pytest.fixture
@@ -89,10 +77,10 @@ def test_a_staged_array_waits_for_the_stream_that_makes_it(library: Any, staged:
         np.testing.assert_array_equal(library.numpy(array), np.full(3 * PIECE_BYTES, 20, np.float32))
 
 
-def test_nccl_works_on_the_stream_that_makes_the_array(cupy_library: Any, library: Any, paths: DevicePaths) -> None:
+def test_nccl_works_on_the_stream_that_makes_the_array(library: Any, group: hpctrain.Group) -> None:
     with library.side_stream():
         array = library.slow_array(1000)
-        paths.all_reduce(array, hpctrain.Op.MEAN, double, "nccl")
+        group.all_reduce(array, hpctrain.Op.MEAN)
         array = array * 10
         np.testing.assert_array_equal(library.numpy(array), np.full(1000, 10, np.float32))
 
@@ -105,31 +93,18 @@ def test_a_strided_array_is_written_where_it_lies(library: Any, staged: StagedPa
     np.testing.assert_array_equal(library.numpy(array), values)
 
 
-def test_nccl_alone_leaves_everything_as_it_is(cupy_library: Any, library: Any, paths: DevicePaths) -> None:
+def test_nccl_alone_leaves_everything_as_it_is(library: Any, group: hpctrain.Group) -> None:
     for dtype in library.dtypes:
         for op in operations(dtype):
             for length in (0, 1, 1001):
                 values = whole_numbers(0, length, dtype)
                 array = library.array(values, dtype)
-                loses_nan = "float" in dtype and op in (hpctrain.Op.MIN, hpctrain.Op.MAX)
-                if dtype == "int16" or loses_nan:
-                    with pytest.raises(CommunicationError, match='the path "nccl" does not support'):
-                        paths.all_reduce(array, op, double, "nccl")
-                    continue
-                paths.all_reduce(array, op, double, "nccl")
+                group.all_reduce(array, op)
                 np.testing.assert_array_equal(library.numpy(array), combined([values], op, dtype))
 
 
-def test_auto_takes_nccl_for_a_rank_with_a_gpu_of_its_own(cupy_library: Any, library: Any, paths: DevicePaths) -> None:
-    assert paths.describe(library.array(np.ones(1, np.float32), "float32")).startswith("nccl (2.")
-
-
-def test_auto_without_proof_is_staged(library: Any, paths: DevicePaths, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpctrain.collectives.device.choose._BEFORE_STAGED", ("cuda_aware",))
-    array = library.array(np.ones(5, np.float32), "float32")
-    assert paths.describe(array).startswith("staged (through host memory, 2 MiB at a time); ")
-    paths.all_reduce(array, hpctrain.Op.SUM, double)
-    np.testing.assert_array_equal(library.numpy(array), np.full(5, 2, np.float32))
+def test_auto_takes_nccl_for_a_rank_with_a_gpu_of_its_own(library: Any, group: hpctrain.Group) -> None:
+    assert group.describe_path(library.array(np.ones(1, np.float32), "float32")).startswith("nccl (")
 
 
 @pytest.mark.no_stand_in

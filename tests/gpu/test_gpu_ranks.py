@@ -39,7 +39,7 @@ def on_ranks(ranks: int, *command: str) -> str:
 def test_ranks_share_a_gpu(library: Any, ranks: int) -> None:
     said = on_ranks(ranks, str(Path(__file__).with_name("share_a_gpu.py")), library.name)
     assert "auto: staged (through host memory, " in said or "auto: cuda_aware (" in said
-    assert "share GPU" in said or "CuPy, which includes NCCL, cannot be imported" in said
+    assert "share GPU" in said
 
 
 @pytest.mark.parametrize("engine", ["torch", "cupy"])

@@ -77,12 +77,11 @@ def expected(size: int, dtype: str, op: Op, length: int) -> np.ndarray:
 @pytest.mark.needs_mpi
 @pytest.mark.parametrize("op", Op)
 @pytest.mark.parametrize("dtype", ["float32", "float64", "int32", "bool", "complex64"])
-def test_mpi_takes_addresses(group: Group, dtype: str, op: Op) -> None:
+def test_mpi_takes_addresses(group: Group, dtype: str, op: Op, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.collectives.device.cuda_aware._MESSAGE_BYTES", 512)  # so that there are several rings
     if (op is Op.MEAN and dtype in ("int32", "bool")) or (op in (Op.MIN, Op.MAX) and dtype == "complex64"):
         return  # there is no such combination
     path = CudaAware(group.comm, 0, prove=lambda device: None)
-    if not path.carries(np.dtype(dtype), op):
-        return
     for length in (0, 1, 1000):
         array = values_of(group.rank, dtype, length)
         path.all_reduce(HostAsGpu(), array, op, lambda buffer, op: None)

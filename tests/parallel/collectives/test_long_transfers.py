@@ -10,7 +10,6 @@ import pytest
 from support.long_transfers import TRANSFERS
 
 from hpctrain import Group
-from hpctrain.arrays.gpu import GpuMemory
 
 LIMIT = 2**14
 pytestmark = [pytest.mark.needs_mpi, pytest.mark.filterwarnings("ignore:.*is deprecated:FutureWarning")]
@@ -52,12 +51,3 @@ def limited(group: Group, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 @pytest.mark.parametrize("transfer", TRANSFERS)
 def test_it_arrives(limited: Group, transfer: Callable[[Group, int], None], length: int) -> None:
     transfer(limited, length)
-
-
-def test_memory_of_a_gpu_is_cut_by_its_address(limited: Group) -> None:
-    """Host memory stands in for it."""
-    from hpctrain.comm.operation import Op
-
-    array = np.arange(LIMIT + 3, dtype=np.float32)
-    limited.comm.native.all_reduce(GpuMemory(array.ctypes.data, array.size, array.dtype, 0, 0), Op.SUM)
-    np.testing.assert_array_equal(array, limited.size * np.arange(LIMIT + 3))

@@ -117,3 +117,48 @@ def test_messages_cross_in_one_exchange(group, device):
     transport.exchange([(tensor, after) for tensor in sent], [(tensor, before) for tensor in received]).wait()
     for tensor in received:
         same(tensor, values(before, tensor.dtype))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("receiver", ["blocking", "asynchronous", "numpy", "other shape"])
+def test_a_long_message_reaches_any_receiver(group, device, receiver):
+    sent = values(7, shape=(300, 200))
+    if group.rank == 1:
+        first = group.send_async((sent + 1).to(device), 0, tag=3)
+        group.send(sent.to(device), 0, tag=3)
+        group.send((sent + 2).to(device), 0)
+        first.wait()
+    elif group.rank == 0:
+        target = torch.zeros(200, 300, device=device).T
+        same(group.recv(target, 1, tag=3), sent + 1)
+        if receiver == "blocking":
+            same(group.recv(target, 1, tag=3), sent)
+        elif receiver == "asynchronous":
+            same(group.recv_async(target, 1, tag=3).wait(), sent)
+        elif receiver == "numpy":
+            np.testing.assert_array_equal(group.recv(np.empty((300, 200), np.float32), 1, tag=3), sent.numpy())
+        else:
+            with pytest.raises(CommunicationError, match=r"sent float32 \(300, 200\), but this rank receives it as"):
+                group.recv(target.T, 1, tag=3)
+        same(group.recv(target, 1), sent + 2)
+
+
+@pytest.mark.emulated
+def test_no_collective_waits_for_the_gpu_or_copies_to_the_host(group, device):
+    import cuda_emulator
+
+    own = torch.ones(70_001, dtype=torch.bfloat16, device=device)
+    for _ in range(2):  # the first calls connect
+        before = cuda_emulator.counts()
+        for op in Op:
+            group.all_reduce(own, op)
+            group.reduce_scatter_async(own, op).wait()
+        group.broadcast(own)
+        group.all_gather(own[group.rank :])
+        group.all_to_all(own.tensor_split(group.size))
+        if group.rank:
+            group.recv(own, group.rank - 1)
+        if group.rank + 1 < group.size:
+            group.send(own, group.rank + 1)
+    after = cuda_emulator.counts()
+    assert [after[name] - before[name] for name in ("host_waits", "bytes_to_host", "bytes_to_device")] == [0, 0, 0]

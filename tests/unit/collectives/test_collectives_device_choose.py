@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import sys
+import threading
 from collections.abc import Callable
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import cupy
@@ -13,15 +13,13 @@ import pytest
 from cupy.cuda import nccl
 from support.threads_world import run
 
-from hpctrain.collectives.all_reduce.ring import ring
-from hpctrain.collectives.device.choose import DevicePaths
+from hpctrain.arrays.gpu import GpuMemory
 from hpctrain.collectives.group import Group
-from hpctrain.collectives.nodes import Nodes
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import Solo
-from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.errors import CommunicationError, EnvironmentProblem
+from hpctrain.layout.blocks import block
 
 # What goes wrong when memory is given back to the pool is raised where no test sees it.
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -29,18 +27,15 @@ pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableException
 OPS = {Op.SUM: np.add, Op.MIN: np.minimum, Op.MAX: np.maximum, Op.PRODUCT: np.multiply}
 
 
-class Native:
-    """An MPI that reads and writes the memory of GPUs, and waits for none of their streams."""
+def make_cuda_aware(comm: Communicator) -> None:
+    """Like an MPI that reads and writes the memory of GPUs, and waits for none of their streams."""
 
-    def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
+    def post(method: Any, buffer: Any, *arguments: Any, **options: Any) -> Any:
+        if isinstance(buffer, GpuMemory):
+            buffer = cupy.cuda.seen_by_mpi(buffer.pointer, buffer.nbytes).view(buffer.dtype)
+        return method(buffer, *arguments, **options)
 
-    def all_reduce(self, buffer: Any, op: Op) -> None:
-        interface = buffer.__cuda_array_interface__
-        mine = cupy.cuda.seen_by_mpi(interface["data"][0], buffer.nbytes).view(interface["typestr"])
-        assert (buffer.dtype, interface["shape"]) == (mine.dtype, mine.shape)
-        all_of_them = self._comm.gather_objects(mine.copy())
-        mine[...] = reduce(OPS[op.pairwise], all_of_them)
+    comm.isend, comm.irecv = partial(post, comm.isend), partial(post, comm.irecv)
 
 
 def no_proof(device: int) -> None:
@@ -52,23 +47,19 @@ def proof(device: int) -> None:
 
 
 @pytest.fixture
-def _no_cupy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Arrays are torch's, and CuPy is not installed."""
-    monkeypatch.setitem(sys.modules, "cupy", None)
+def _no_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nccl, "available", False)
 
 
-def make_paths(comm: Communicator, prove: Callable[[int], None] = no_proof) -> DevicePaths:
-    comm.native = Native(comm)
-    return DevicePaths(Nodes(comm), TrafficCounter(), lambda num_bytes: np.empty(num_bytes, np.uint8), prove)
-
-
-def on_ranks(size: int, function: Callable[[Communicator, DevicePaths], Any], **how: Any) -> list[Any]:
+def on_ranks(size: int, function: Callable[[Group], Any], path: str = "auto", prove: Any = no_proof) -> list[Any]:
     """What the function returns on each rank; GPU 0 is the current one on all, whichever holds their arrays."""
 
     def on_rank(comm: Communicator) -> Any:
-        device_paths = make_paths(comm, **how)
-        result = function(comm, device_paths)
-        device_paths.close()
+        make_cuda_aware(comm)
+        group = Group(comm, prove=prove, device_path=path)
+        group.comm.native = "an MPI"
+        result = function(group)
+        group.close()
         return result
 
     return run(size, on_rank)
@@ -85,89 +76,84 @@ def values_of(rank: int, dtype: str, length: int = 11) -> np.ndarray:
     return (values * (1 + 2j) if dtype.startswith("complex") else values).astype(dtype)
 
 
-def describe(comm: Communicator, device_paths: DevicePaths) -> str:
-    return device_paths.describe(on_gpu(comm.rank, np.ones(3)))
+def describe(group: Group) -> str:
+    return group.describe_path(on_gpu(group.rank, np.ones(3)))
 
 
-def describe_shared(comm: Communicator, device_paths: DevicePaths) -> str:
-    return device_paths.describe(on_gpu(comm.rank // 2, np.ones(3)))
+def all_reduce(group: Group, values: np.ndarray, op: Op = Op.SUM) -> np.ndarray:
+    return group.all_reduce(on_gpu(group.rank, values), op, "ring").get()
 
 
+every_path = pytest.mark.parametrize("path", ["nccl", "cuda_aware", "staged", "auto"])
 CASES = [
-    (path, dtype, op)
-    for path in ("nccl", "cuda_aware", "staged", "auto")
-    for dtype, ops in {
-        "float32": list(Op),
-        "float64": list(Op),
-        "float16": list(Op),
-        "int32": [Op.SUM, Op.MIN, Op.MAX, Op.PRODUCT],
-        "uint8": [Op.SUM, Op.MIN, Op.MAX, Op.PRODUCT],
-        "bool": [Op.SUM, Op.MIN, Op.MAX, Op.PRODUCT],
-        "complex64": [Op.SUM, Op.MEAN],
-        "complex128": [Op.SUM, Op.MEAN],
-    }.items()
-    for op in ops
-    if path in ("staged", "auto") or not op.may_meet_nan(np.dtype(dtype))
+    *((dtype, op) for dtype in ("float32", "float64", "float16") for op in Op),
+    *((dtype, op) for dtype in ("int32", "int16", "uint8", "bool") for op in OPS),
+    *((dtype, op) for dtype in ("complex64", "complex128") for op in (Op.SUM, Op.MEAN, Op.PRODUCT)),
 ]
 
 
-def test_the_largest_of_nan_and_a_number_is_nan() -> None:
+@every_path
+@pytest.mark.parametrize("op", [Op.MIN, Op.MAX])
+def test_the_extreme_of_nan_and_a_number_is_nan(path: str, op: Op) -> None:
     """NCCL's own would lose it, and so would MPI's."""
-
-    def largest(comm: Communicator, device_paths: DevicePaths) -> float:
-        array = on_gpu(comm.rank, np.full(3, np.nan if comm.rank == 0 else 1.0))
-        device_paths.all_reduce(array, Op.MAX, lambda buffer, op: ring(comm, buffer, op))
-        for path in ("nccl", "cuda_aware"):
-            with pytest.raises(
-                CommunicationError, match=f'"{path}" does not support max of float64: use "staged" or "auto"'
-            ):
-                device_paths.all_reduce(array, Op.MAX, lambda buffer, op: None, path)
-        return float(array.get()[1])
-
-    assert np.isnan(on_ranks(2, largest, prove=proof)).all()
+    values = np.array([[np.nan, 1, 2], [3, np.nan, 4]])
+    for result in on_ranks(2, lambda group: all_reduce(group, values[group.rank], op), path, proof):
+        np.testing.assert_array_equal(result, OPS[op](*values))
 
 
+@every_path
 @pytest.mark.parametrize("size", [1, 3])
-def test_every_path_equals_numpy(size: int) -> None:
-    def all_cases(comm: Communicator, device_paths: DevicePaths) -> list[np.ndarray]:
-        results = []
-        for path, dtype, op in CASES:
-            array = on_gpu(comm.rank, values_of(comm.rank, dtype))
-            device_paths.all_reduce(array, op, lambda buffer, op: ring(comm, buffer, op), path)
-            results.append(array.get())
-        return results
+def test_every_path_equals_numpy(size: int, path: str) -> None:
+    def all_cases(group: Group) -> list[np.ndarray]:
+        return [all_reduce(group, values_of(group.rank, dtype), op) for dtype, op in CASES]
 
-    for results in on_ranks(size, all_cases, prove=proof):
-        for (_, dtype, op), result in zip(CASES, results, strict=True):
+    for results in on_ranks(size, all_cases, path, proof):
+        for (dtype, op), result in zip(CASES, results, strict=True):
             wide = [values_of(rank, dtype).astype("float32" if dtype == "float16" else dtype) for rank in range(size)]
             expected = reduce(OPS[op.pairwise], wide) / (size if op is Op.MEAN else 1)
-            assert result.tobytes() == expected.astype(dtype).tobytes(), f"{dtype} {op}: {result}, not {expected}"
+            np.testing.assert_array_equal(result, expected.astype(dtype), f"{dtype} {op}", strict=True)
 
 
-def test_half_precision_accumulates_in_float32() -> None:
+@every_path
+def test_half_precision_accumulates_in_float32(path: str) -> None:
     """2048 + 1 + 1 is 2048 in float16."""
-
-    def add(comm: Communicator, device_paths: DevicePaths) -> list[float]:
-        results = []
-        for path in ("nccl", "cuda_aware", "staged"):
-            array = on_gpu(comm.rank, np.array([2048 if comm.rank == 0 else 1], np.float16))
-            device_paths.all_reduce(array, Op.SUM, lambda buffer, op: ring(comm, buffer, op), path)
-            results.append(float(array.get()[0]))
-        return results
-
-    assert on_ranks(3, add, prove=proof) == [[2050.0] * 3] * 3
+    values = np.array([[2048], [1], [1]], np.float16)
+    assert on_ranks(3, lambda group: all_reduce(group, values[group.rank])[0], path, proof) == [2050.0] * 3
 
 
-def test_strided_arrays_are_written_back() -> None:
-    def add(comm: Communicator, device_paths: DevicePaths) -> None:
-        for path in ("nccl", "cuda_aware", "staged"):
-            whole = on_gpu(comm.rank, np.arange(12.0).reshape(3, 4))
-            device_paths.all_reduce(whole[:, ::2], Op.SUM, lambda buffer, op: ring(comm, buffer, op), path)
-            expected = np.arange(12.0).reshape(3, 4)
-            expected[:, ::2] *= 2
-            np.testing.assert_array_equal(whole.get(), expected)
+@every_path
+def test_strided_arrays_are_written_back(path: str) -> None:
+    def add(group: Group) -> np.ndarray:
+        whole = on_gpu(group.rank, np.arange(12.0).reshape(3, 4))
+        group.all_reduce(whole[:, ::2], algorithm="ring")
+        return whole.get()
 
-    on_ranks(2, add, prove=proof)
+    for result in on_ranks(2, add, path, proof):
+        np.testing.assert_array_equal(result, np.arange(12.0).reshape(3, 4) * [2, 1, 2, 1])
+
+
+@pytest.mark.parametrize("length", [11, 30_000])
+def test_nccl_carries_every_collective_without_the_host(length: int) -> None:
+    parts = [values_of(rank, "float32", length) for rank in range(3)]
+
+    def calls(group: Group) -> list[Any]:
+        rank = group.rank
+        own, passed, copy = (on_gpu(rank, parts[rank]) for _ in range(3))
+        transport = group.transport(own)
+        group.barrier()
+        with cupy.cuda.counted() as counts:  # of all threads
+            results = [group.reduce_scatter(own), group.all_gather(own[rank:]), group.broadcast(copy, 1)]
+            results.append(group.all_to_all([own[other:] for other in range(3)])[2])
+            transport.exchange([(own, (rank + 1) % 3)], [(passed, (rank - 1) % 3)]).wait()
+        group.barrier()
+        assert not counts
+        return [result.get() for result in (*results, passed)]
+
+    for rank, results in enumerate(on_ranks(3, calls)):
+        gathered = np.concatenate([part[other:] for other, part in enumerate(parts)])
+        expected = sum(parts)[block(length, 3, rank)], gathered, parts[1], parts[2][rank:], parts[rank - 1]
+        for result, right in zip(results, expected, strict=True):
+            np.testing.assert_array_equal(result, right)
 
 
 def test_auto_takes_nccl_where_each_rank_has_its_gpu() -> None:
@@ -175,13 +161,13 @@ def test_auto_takes_nccl_where_each_rank_has_its_gpu() -> None:
 
 
 def test_auto_takes_an_mpi_that_has_proved_itself() -> None:
-    words = on_ranks(4, describe_shared, prove=proof)
+    words = on_ranks(4, lambda group: group.describe_path(on_gpu(group.rank // 2, np.ones(3))), prove=proof)
     assert len(set(words)) == 1
     assert words[0].startswith("cuda_aware (threads); ")
     assert "ranks 0 and 1 share GPU 0000:00:00.0 of node 0, but NCCL needs one GPU per rank" in words[0]
 
 
-@pytest.mark.usefixtures("_no_cupy")
+@pytest.mark.usefixtures("_no_nccl")
 def test_auto_is_staged_where_one_rank_has_no_proof() -> None:
     def prove(device: int) -> None:
         return no_proof(device) if device == 2 else None
@@ -189,7 +175,7 @@ def test_auto_is_staged_where_one_rank_has_no_proof() -> None:
     words = on_ranks(3, describe, prove=prove)
     assert len(set(words)) == 1
     assert words[0].startswith("staged (through host memory, 2 MiB at a time); ")
-    assert "CuPy, which includes NCCL, cannot be imported" in words[0]
+    assert "CuPy does not find NCCL: pip install nvidia-nccl-cu12 or" in words[0]
     assert 'the path "cuda_aware" for arrays on GPUs cannot be used: on rank 2, MPI cannot' in words[0]
 
 
@@ -200,34 +186,43 @@ def test_auto_is_staged_where_nccl_sums_wrongly(monkeypatch: pytest.MonkeyPatch)
         assert "NCCL's test sum of 1 to 2 is 4 instead of 3" in words
 
 
-def test_cupy_without_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nccl, "available", False)
-    assert "CuPy does not find NCCL: pip install nvidia-nccl-cu12 or" in on_ranks(1, describe)[0]
+@pytest.mark.parametrize(("failing", "why"), [(1, "on rank 1, no peer access"), (None, "has not connected in 2 s")])
+def test_nobody_waits_inside_nccl_for_a_rank_that_cannot_connect(
+    monkeypatch: pytest.MonkeyPatch, failing: int | None, why: str
+) -> None:
+    over = threading.Event()
+
+    def connect(size: int, identity: bytes, rank: int) -> None:
+        if rank != failing:
+            over.wait()
+        raise nccl.NcclError("no peer access")
+
+    monkeypatch.setattr(nccl, "NcclCommunicator", connect)
+    monkeypatch.setattr("hpctrain.collectives.device.backend._SECONDS_TO_CONNECT", 600 if failing else 2)
+    results = on_ranks(3, lambda group: (all_reduce(group, np.ones(1))[0], describe(group)))
+    over.set()
+    for total, words in results:
+        assert total == 3
+        assert words.startswith("staged")
+        assert why in words
 
 
-@pytest.mark.usefixtures("_no_cupy")
+@pytest.mark.usefixtures("_no_nccl")
 def test_a_world_without_mpi_has_no_cuda_aware_path() -> None:
-    device_paths = DevicePaths(Nodes(Solo()), TrafficCounter(), lambda num_bytes: np.empty(num_bytes, np.uint8), proof)
-    words = device_paths.describe(cupy.ones(3))
+    words = describe(Group(Solo(), prove=proof))
     assert words.startswith("staged")
     assert 'the path "cuda_aware" needs MPI, but messages are sent by none (one process)' in words
 
 
-@pytest.mark.usefixtures("_no_cupy")
-@pytest.mark.parametrize(
-    ("path", "words"),
-    [
-        ("nccl", "CuPy, which includes NCCL, cannot be imported"),
-        ("cuda_aware", "on rank 0, MPI cannot"),
-    ],
-)
+@pytest.mark.usefixtures("_no_nccl")
+@pytest.mark.parametrize(("path", "words"), [("nccl", "CuPy does not find NCCL"), ("cuda_aware", "rank 0, MPI cannot")])
 def test_a_closed_path_that_is_asked_for_is_an_error(path: str, words: str) -> None:
-    def ask(comm: Communicator, device_paths: DevicePaths) -> str:
+    def ask(group: Group) -> str:
         with pytest.raises(EnvironmentProblem) as caught:
-            device_paths.all_reduce(cupy.ones(3), Op.SUM, lambda buffer, op: None, path)
+            all_reduce(group, np.ones(3))
         return str(caught.value)
 
-    messages = on_ranks(3, ask)
+    messages = on_ranks(3, ask, path)
     assert len(set(messages)) == 1, "ranks differ"
     assert words in messages[0]
 
@@ -235,66 +230,34 @@ def test_a_closed_path_that_is_asked_for_is_an_error(path: str, words: str) -> N
 def test_a_path_is_opened_once(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     closed: list[nccl.NcclCommunicator] = []
-    monkeypatch.setattr(nccl.NcclCommunicator, "destroy", lambda its: closed.append(its))
-
-    def reduce_and_close(comm: Communicator, device_paths: DevicePaths) -> None:
-        for path in ("auto", "nccl", "cuda_aware", "auto", "cuda_aware"):
-            array = on_gpu(comm.rank, np.ones(3))
-            device_paths.all_reduce(array, Op.SUM, lambda buffer, op: ring(comm, buffer, op), path)
-        device_paths.close()
-
-    on_ranks(2, reduce_and_close, prove=asked.append)
+    monkeypatch.setattr(nccl.NcclCommunicator, "destroy", lambda communicator: closed.append(communicator))
+    for path in ("auto", "cuda_aware"):
+        on_ranks(2, lambda group: [all_reduce(group, np.ones(3)) for _ in range(3)], path, asked.append)
     assert sorted(asked) == [0, 1]
     assert len(closed) == 2
 
 
-def test_what_nccl_cannot_combine_goes_through_the_host() -> None:
-    for dtype, op in (("int16", Op.SUM), ("complex64", Op.PRODUCT)):
-
-        def combine(comm: Communicator, device_paths: DevicePaths, dtype: str = dtype, op: Op = op) -> np.ndarray:
-            array = on_gpu(comm.rank, values_of(comm.rank, dtype))
-            with pytest.raises(
-                CommunicationError, match=f'the path "nccl" does not support {op.value} of {dtype}: use'
-            ):
-                device_paths.all_reduce(array, op, lambda buffer, op: None, "nccl")
-            device_paths.all_reduce(array, op, lambda buffer, op: ring(comm, buffer, op))
-            return array.get()
-
-        expected = reduce(OPS[op], [values_of(rank, dtype) for rank in range(2)])
-        for result in on_ranks(2, combine):
-            np.testing.assert_array_equal(result, expected)
-
-
 def test_an_array_on_another_gpu_is_refused() -> None:
-    device_paths = make_paths(Solo())
-    device_paths.all_reduce(cupy.ones(3), Op.SUM, lambda buffer, op: None)
+    group = Group(Solo())
+    group.all_reduce(cupy.ones(3))
     with pytest.raises(CommunicationError, match="the array is on GPU 1, but this group uses GPU"):
-        device_paths.all_reduce(on_gpu(1, np.ones(3)), Op.SUM, lambda buffer, op: None)
+        group.all_reduce(on_gpu(1, np.ones(3)))
 
 
 def test_nccl_counts_what_it_sends() -> None:
-    def count(comm: Communicator) -> int:
-        traffic = TrafficCounter()
-        device_paths = DevicePaths(Nodes(comm), traffic, lambda num_bytes: np.empty(num_bytes, np.uint8), no_proof)
-        array = on_gpu(comm.rank, np.ones(100, np.float16))
-        device_paths.all_reduce(array, Op.SUM, lambda buffer, op: None, "nccl")
-        array.get()
-        return traffic.bytes_sent
+    def count(group: Group) -> int:
+        array = on_gpu(group.rank, np.ones(100, np.float16))
+        group.all_reduce_async(array, compare=False).wait()
+        return group.traffic.bytes_sent
 
-    assert run(4, count) == [2 * 3 * 400 // 4] * 4
+    assert on_ranks(4, count) == [2 * 3 * 400 // 4] * 4
 
 
 def test_mistakes_are_named() -> None:
-    device_paths = make_paths(Solo())
-    array = cupy.ones(3, np.int32)
-    with pytest.raises(
-        CommunicationError, match='unknown path "tcp" for arrays on GPUs: use one of auto, nccl, cuda_aware'
-    ):
-        device_paths.all_reduce(array, Op.SUM, lambda buffer, op: None, "tcp")
+    with pytest.raises(CommunicationError, match='unknown path "tcp" for arrays on GPUs: use one of auto, nccl, cuda_'):
+        Group(Solo(), device_path="tcp")
     with pytest.raises(CommunicationError, match='op="mean" needs real or complex numbers, but the array is int32'):
-        device_paths.all_reduce(array, Op.MEAN, lambda buffer, op: None)
-    with pytest.raises(CommunicationError, match="a ndarray that is not in the memory of a GPU"):
-        device_paths.all_reduce(np.ones(3), Op.SUM, lambda buffer, op: None)
+        Group(Solo()).all_reduce(cupy.ones(3, np.int32), Op.MEAN)
 
 
 def test_a_group_sends_arrays_on_gpus_their_path() -> None:

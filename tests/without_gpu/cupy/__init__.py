@@ -105,6 +105,10 @@ def copyto(dst: ndarray, src: Any, casting: str = "same_kind", where: Any = None
     )
 
 
+def where(condition: ndarray, x: Any = None, y: Any = None) -> ndarray:
+    return launch(np.where, condition, x, y)
+
+
 def stack(tup: Any, axis: int = 0, out: Any = None, *, dtype: Any = None, casting: str = "same_kind") -> ndarray:
     return launch(lambda *values: np.stack(values, axis, dtype=dtype, casting=casting), *tup, out=out)
 
