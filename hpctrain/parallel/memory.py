@@ -114,6 +114,16 @@ def is_on_gpu(model: Any) -> bool:
     return any(gpu_arrays_of(getattr(parameter, "value", parameter)) is not None for _, parameter in named)
 
 
+def like_weights(model: Any) -> Any:
+    """An empty array with the library and device of its parameters; None if it has none, or on several devices."""
+    named = model.named_parameters() if hasattr(model, "named_parameters") else ()
+    arrays = [getattr(parameter, "value", parameter) for _, parameter in named]
+    arrays = [array for array in arrays if getattr(array, "requires_grad", True)] or arrays
+    if not arrays or any(getattr(array, "device", None) != getattr(arrays[0], "device", None) for array in arrays):
+        return None
+    return library_of(arrays[0]).empty(arrays[0], 0)
+
+
 def why_not_shared(model: Any, optimizer: Any) -> str:
     """The reason why the ranks of a node cannot share weights and gradients; empty if they can."""
     if not is_torch(model):

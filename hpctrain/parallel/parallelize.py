@@ -88,7 +88,7 @@ def parallelize(
             accumulate_batches=training.accumulate,
             micro_batches=training.micro_batches if training.reproducible else 0,
             algorithm=comm.algorithm,
-            bucket_bytes=comm.bucket_bytes,
+            bucket_bytes=comm.bucket_bytes if "bucket_bytes" in comm.model_fields_set else None,
             verify_every=comm.verify_every,
             verify_action=comm.verify_action,
         )

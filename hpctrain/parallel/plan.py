@@ -10,6 +10,7 @@ from math import gcd
 from typing import Any
 from zlib import crc32
 
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.deprecated import RenamedAttribute, renamed_arguments, warn
@@ -18,6 +19,7 @@ from hpctrain.job.limits import check_pipeline
 from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.settings import Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
+from hpctrain.layout.buckets import DEVICE_ALIGNMENT, BucketParameter, Slot, cut_buckets, padded
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts, num_holders
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
@@ -25,7 +27,7 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, Gra
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
 from hpctrain.parallel.data.weight_partition import WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import StateMemory, is_torch
+from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
@@ -37,6 +39,7 @@ from hpctrain.schedules.placement import Placement
 from hpctrain.schedules.schedule import Schedule, forward_only
 
 DEFAULT_BUCKET_BYTES = 4 * 2**20
+DEVICE_BUCKET_BYTES = 25 * 2**20  # as in torch's DistributedDataParallel
 _WITH_STATE = ("gradient_sync", "weight_sync", "precision")  # parts of a plan with state for checkpoints
 _MICRO_BATCHES_PER_STAGE = 4  # then stages wait for a fifth of a step, and micro-batches are not too small
 
@@ -71,6 +74,9 @@ class Plan:
         verify_action: what to do if they differ: "stop" or "resync".
         notes: messages for the user, e.g. why ranks do not share memory.
         has_sync_batch_norm: whether layers normalise with the samples of all replicas; in stages they cannot train.
+        transport: of the axis "data", for the arrays of the model; None if they go over MPI.
+        is_on_device: whether the model is on a GPU, or has a transport. Its parameters then keep their memory format,
+            and are aligned in their buckets; the padding holds zeros.
     """
 
     world: Group
@@ -91,6 +97,8 @@ class Plan:
     notes: tuple[str, ...] = ()
     parts: Mapping[str, Parts] = field(default_factory=dict)
     has_sync_batch_norm: bool = False
+    transport: DeviceTransport | None = None
+    is_on_device: bool = False
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -202,7 +210,7 @@ class Plan:
         axes: Mapping[str, Group] | None = None,
         algorithm: str = "auto",
         accumulate_batches: int = 1,
-        bucket_bytes: int = DEFAULT_BUCKET_BYTES,
+        bucket_bytes: int | None = None,
         seed: int = 0,
         micro_batches: int = 0,
         precision: str = "full",
@@ -220,7 +228,8 @@ class Plan:
             axes: the result of `axes_of` for `world` and the mesh of `settings`; default: computed here.
             algorithm: of the all-reduce; see `collectives.all_reduce`.
             accumulate_batches: micro-batches in a step.
-            bucket_bytes: approximate size of a message.
+            bucket_bytes: approximate size of a message; default: 4 MiB, or 25 MiB for an uncompressed all_reduce by a
+                transport.
             seed: of the run.
             micro_batches: of a global batch, each with its own backward pass, whose gradients are summed in an order
                 that does not depend on the world size: rank r computes block r of them (`layout.blocks`). Losses are
@@ -236,6 +245,12 @@ class Plan:
         axes = axes or cls.axes_of(cls.fit(settings, world.size), world)
         kinds = Precision(precision)
         stages = axes["pipeline"].size
+        like = like_weights(model)
+        transport = None if like is None else axes["data"].transport(like)
+        if bucket_bytes is None:
+            # Other strategies write state by buckets, which must fit on any device.
+            is_plain = settings.strategy == "all_reduce" and settings.compression == "none"
+            bucket_bytes = DEVICE_BUCKET_BYTES if transport and is_plain else DEFAULT_BUCKET_BYTES
         inputs = StrategyInputs(
             axes["data"],
             model,
@@ -247,6 +262,8 @@ class Plan:
             kinds,
             in_stages=stages > 1,
             accumulates=accumulate_batches > 1 or stages > 1,
+            transport=transport,
+            like=like,
         )
         components = STRATEGIES[settings.strategy](inputs)
         execution_mode = components.execution_mode or Synchronous(world, axes["data"])
@@ -280,7 +297,20 @@ class Plan:
             notes=components.notes,
             parts=parts or {},
             has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
+            transport=transport,
+            is_on_device=transport is not None or is_on_gpu(model),
         )
+
+    def cut_buckets(self, parameters: Sequence[BucketParameter]) -> list[list[Slot]]:
+        """The slots of each bucket."""
+        alignment = DEVICE_ALIGNMENT if self.is_on_device else 1
+        return cut_buckets(parameters, self.bucket_bytes, self.gradient_sync.fewest_buckets, alignment)
+
+    def bucket_length(self, slots: Sequence[Slot], itemsize: int) -> int:
+        """Number of elements of a bucket. A transport needs shards of equal length, and these are aligned too."""
+        if self.transport and self.partition.is_sharded:
+            return padded(slots[-1].stop, itemsize, DEVICE_ALIGNMENT * self.transport.size)
+        return slots[-1].stop
 
     def num_holders(self, parameter: str) -> int:
         """Number of ranks on `parts_axis` that have the same part of a parameter, by its name; 0: all have the

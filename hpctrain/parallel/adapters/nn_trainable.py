@@ -13,7 +13,7 @@ import numpy as np
 
 from hpctrain.arrays.freed_memory import give_back_freed_memory
 from hpctrain.errors import ModelError
-from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
+from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.optim.muon import Muon
 from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
 from hpctrain.parallel.adapters.nn_state import NnState
@@ -49,7 +49,7 @@ class NnTrainable:
             )
             for name, p in self._named
         ]
-        self._cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.fewest_buckets)
+        self._cuts = plan.cut_buckets(entries)
         self._weights: list[tuple[Any, Any, Any]] = []  # a parameter, its value as the model sees it, and its own array
         self._in_pass = False  # whether a backward pass is running
         self._are_means = False  # whether gradients were averaged, and no pass came since
@@ -85,9 +85,9 @@ class NnTrainable:
 
     def _fill_bucket(self, slots: Sequence[Slot], plan: Plan) -> Bucket:
         like = self._parameters[slots[0].index].value
-        weights, seen = plan.weight_sync.allocate_weights(like, slots[-1].stop)
+        weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
         places = [(slot.start, self._parameters[slot.index].value.shape) for slot in slots]
-        gradient_buffer = plan.gradient_sync.allocate(like, slots[-1].stop, places)
+        gradient_buffer = plan.gradient_sync.allocate(like, len(weights), places)
         for slot in slots:
             parameter = self._parameters[slot.index]
             self._group.broadcast(parameter.value)  # ranks that share the memory of the weights all write it

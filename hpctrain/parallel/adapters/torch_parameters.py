@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,8 @@ from hpctrain.errors import ModelError
 
 PIECE = 2**17
 """Number of elements: an update passes several times over weights, gradients and state, which then stay in the cache.
+
+On a GPU, where each piece costs launches of kernels, parameters are not cut.
 """
 
 Name = tuple[int, str]  # number of a parameter, and name of a state: (3, "exp_avg")
@@ -24,12 +27,44 @@ NUMBERS = {"step", "mu_product", "eta", "mu"}
 
 @dataclass(frozen=True)
 class ParameterPlace:
-    """Position of a parameter: elements `start` to `stop` of a bucket."""
+    """Position of a parameter: elements `start` to `stop` of a bucket.
+
+    `axes`: its dims in the order of memory, the outermost first: (0, 2, 3, 1) for channels_last; () for C order.
+    """
 
     parameter: torch.nn.Parameter
     bucket: int
     start: int
     stop: int
+    axes: tuple[int, ...] = ()
+    shape: tuple[int, ...] = field(init=False)  # in `consensus` the parameter may have another
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "shape", tuple(self.parameter.shape))
+
+    def view(self, bucket: torch.Tensor) -> torch.Tensor:
+        """Its elements in a 1-D tensor as long as the bucket, `shaped`."""
+        return self.shaped(bucket[self.start : self.stop])
+
+    def shaped(self, elements: torch.Tensor) -> torch.Tensor:
+        """A view of all its 1-D `elements`, with the shape and strides of the parameter."""
+        if not self.axes:
+            return elements.view(self.shape)
+        stored = elements.view([self.shape[axis] for axis in self.axes])
+        return stored.permute([self.axes.index(axis) for axis in range(len(self.axes))])
+
+    def flat(self, tensor: torch.Tensor) -> torch.Tensor:
+        """The inverse of `shaped`; a copy if the tensor has other strides."""
+        return (tensor.permute(self.axes) if self.axes else tensor).reshape(-1)
+
+
+def channels_last_axes(tensor: torch.Tensor) -> tuple[int, ...]:
+    """`ParameterPlace.axes`. The strides decide: a 1 x 1 kernel is contiguous in both formats, but shows its own."""
+    memory_format = {4: torch.channels_last, 5: torch.channels_last_3d}.get(tensor.dim())
+    if memory_format is None or not tensor.is_contiguous(memory_format=memory_format):
+        return ()
+    is_c_order = tensor.stride() == tuple(prod(tensor.shape[axis + 1 :]) for axis in range(tensor.dim()))
+    return () if is_c_order else (0, *range(2, tensor.dim()), 1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -89,7 +124,7 @@ def cut_pieces(owned: torch.Tensor, start: int, elements: Sequence[slice]) -> li
         while first < its.stop:
             if not room:
                 cuts.append([])
-                room = PIECE
+                room = PIECE if owned.is_cpu else len(owned)
             last = min(first + room, its.stop)
             cuts[-1].append(slice(first, last))
             first, room = last, room - (last - first)
@@ -169,7 +204,7 @@ def _kind(tensor: torch.Tensor) -> str:
 
 @torch.no_grad()
 def in_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """The same memory, in a storage that begins and ends with this contiguous view of a bucket.
+    """The same memory, in a storage that begins and ends with this dense view of a bucket.
 
     `torch.save` writes complete storages, and safetensors refuses tensors that share one: without this, that would be
     the whole bucket.

@@ -6,7 +6,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import partial, reduce
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,7 @@ from torch.utils.checkpoint import CheckpointFunction
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError, ModelError
-from hpctrain.layout.buckets import BucketParameter, Slot, cut_buckets
+from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_graphs
 from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.gradients.torch_gradients import MissingGradients, gradients_of
@@ -29,6 +29,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     ParameterViews,
+    channels_last_axes,
     in_own_storage,
     take_over_changes,
 )
@@ -85,9 +86,10 @@ class TorchTrainable:
             )
             for name, p in named
         ]
-        cuts = cut_buckets(entries, plan.bucket_bytes, plan.gradient_sync.fewest_buckets)
+        cuts = plan.cut_buckets(entries)
+        axes = [channels_last_axes(p) if plan.is_on_device and name not in plan.parts else () for name, p in named]
         in_order = {
-            slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop)
+            slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop, axes[slot.index])
             for number, slots in enumerate(cuts)
             for slot in slots
         }
@@ -149,17 +151,19 @@ class TorchTrainable:
         parameters = [self._parameters[slot.index] for slot in slots]
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
-        weights, seen = plan.weight_sync.allocate_weights(like, slots[-1].stop)
+        weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
+        whole = like.new_zeros(len(weights), dtype=reduce(torch.promote_types, (p.dtype for p in parameters)))
+        for slot, parameter in zip(slots, parameters, strict=True):
+            self._places[slot.index].view(whole).copy_(parameter.detach())
         # Ranks with shared weights all write them, so they must first have the same values.
-        whole = self._group.broadcast(torch.cat([p.detach().reshape(-1) for p in parameters]))
-        weights.copy_(whole)
+        weights.copy_(self._group.broadcast(whole))
         owned = plan.partition.owned(len(weights), weights.element_size())
         is_apart = weights.dtype != whole.dtype or self._on_demand is not None
         part = OwnedPart(whole[owned].clone() if is_apart else weights[owned], owned.start, is_apart)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like
         gradient_buffer = plan.gradient_sync.allocate(gradients_like, len(weights), places)
         for slot, parameter in zip(slots, parameters, strict=True):
-            view = seen[slot.start : slot.stop].view(parameter.shape)
+            view = self._places[slot.index].view(seen)
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
         return Bucket(weights, gradient_buffer, places, [self._names[slot.index] for slot in slots]), part
@@ -341,7 +345,7 @@ class TorchTrainable:
         while self._graphs:  # they keep their graphs for optimizers such as AdaHessian, but may have been clipped
             parameter, gradient = self._graphs.popitem()
             place = self._place_of[parameter]
-            gradient.data.copy_(self.buckets[place.bucket].gradient_buffer[place.start : place.stop].view_as(gradient))
+            gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
         self._steps[number].begin(gradients, self._state_changed[number])
 
     def after_step(self, number: int, raised: bool) -> None:
@@ -395,7 +399,7 @@ class TorchTrainable:
                 step.close()
         for place in self._places:
             place.parameter.grad = None
-            place.parameter.data = self._parts[place.bucket].weights.new_empty(place.parameter.shape)
+            place.parameter.data = place.shaped(self._parts[place.bucket].weights.new_empty(place.stop - place.start))
         self._untrained.restore()
         steps = [WholeStep(optimizer, self._places) for optimizer in self._optimizers]
         TorchState(self._model, self._names, (), (), (), steps, has_all_weights=True).load(state)

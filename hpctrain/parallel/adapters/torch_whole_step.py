@@ -44,7 +44,7 @@ class WholeStep:
         self._places = places
         self._copies = [(part.weights, its) for part, its in zip(parts, weights, strict=True) if part.is_apart]
         self._masters: dict[torch.Tensor, torch.Tensor] = {
-            place.parameter: parts[place.bucket].of(slice(place.start, place.stop)).view(place.parameter.shape)
+            place.parameter: place.view(parts[place.bucket].weights)
             for place in places
             if parts and parts[place.bucket].is_apart
         }
@@ -59,7 +59,7 @@ class WholeStep:
             take_over_changes(own, shown)
         for place in self._places if self._masters else ():
             if (master := self._masters.get(place.parameter)) is not None and place.parameter.grad is not None:
-                master.grad = gradients[place.bucket][place.start : place.stop].view(master.shape)
+                master.grad = place.view(gradients[place.bucket])
         self._swap(self._masters)
 
     @torch.no_grad()
@@ -87,11 +87,14 @@ class WholeStep:
         """Same as load_state_dict()."""
         options = options_of(self._optimizer)
         for (index, kind), name in found.items():
-            parameter = self._places[index].parameter
-            if parameter in options:
+            place = self._places[index]
+            if (parameter := place.parameter) in options:
                 like = like_state(source, name, self._masters.get(parameter, parameter), options[parameter])
-                # clone: in memory of torch
-                self._optimizer.state[parameter][kind] = from_host(source.read(name), like).clone()
+                value = from_host(source.read(name), like)
+                # A copy in memory of torch. Fused kernels need the strides of the parameter.
+                has_axes = place.axes and value.shape == place.shape
+                value = place.shaped(place.flat(value)) if has_axes else value
+                self._optimizer.state[parameter][kind] = value.clone()
 
 
 def load_in_full(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:

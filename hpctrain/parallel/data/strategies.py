@@ -12,13 +12,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.copy_on_write import reports_written_pages
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.execution_mode import Asynchronous, ExecutionMode
-from hpctrain.parallel.data.gradient_sync.all_reduce import AllReduceGradients, BackwardAllReduce, CompressedGradients
+from hpctrain.parallel.data.gradient_sync.all_reduce import (
+    AllReduceGradients,
+    BackwardAllReduce,
+    CompressedGradients,
+    DeviceAllReduce,
+)
 from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
 from hpctrain.parallel.data.gradient_sync.node_shared import (
@@ -69,6 +75,8 @@ class StrategyInputs:
         precision: which parts are computed in 16 bits.
         in_stages: whether a rank holds a stage of the model, and makes many passes with few samples per step.
         accumulates: whether a rank makes several passes per step.
+        transport: of `group`, for the arrays of the model; None if they go over MPI.
+        like: an empty array with the library and device of the model; not None if there is a transport.
     """
 
     group: Group
@@ -81,6 +89,8 @@ class StrategyInputs:
     precision: Precision = field(default_factory=Precision)
     in_stages: bool = False
     accumulates: bool = False
+    transport: DeviceTransport | None = None
+    like: Any = None
 
 
 @dataclass(frozen=True)
@@ -106,8 +116,9 @@ def _all_reduce(inputs: StrategyInputs) -> Components:
         return _sharded(inputs)
     group, settings = inputs.group, inputs.settings
     compresses = settings.compression != "none"
+    is_on_device = inputs.transport or is_on_gpu(inputs.model)
     # On one node, ranks that share memory would have nothing to compress.
-    asked = "replicated" if compresses and group.num_nodes == 1 else settings.gradient_sync
+    asked = "replicated" if is_on_device or (compresses and group.num_nodes == 1) else settings.gradient_sync
     obstacle = "" if asked == "replicated" else _why_not_shared(inputs)
     if asked == "replicated" or obstacle:
         notes = [f"ranks do not share the memory of weights and gradients: {obstacle}"] if obstacle else []
@@ -124,6 +135,8 @@ def _replicated(inputs: StrategyInputs) -> GradientSync:
     group, settings = inputs.group, inputs.settings
     if settings.compression != "none":
         return CompressedGradients(group, settings, inputs.seed)
+    if inputs.transport:
+        return DeviceAllReduce(group, inputs.transport)
     # Models of hpctrain.nn do not report gradients during backward. Those of 16 bits are summed elsewhere until the
     # last pass has ended.
     reports = is_torch(inputs.model) and not (inputs.precision.sixteen_bits and inputs.accumulates)
@@ -133,6 +146,8 @@ def _replicated(inputs: StrategyInputs) -> GradientSync:
 
 
 def _why_not_shared(inputs: StrategyInputs) -> str:
+    if inputs.transport:
+        return "a transport carries them"
     if inputs.precision.sixteen_bits:
         return f"gradients are {inputs.precision.sixteen_bits}, whose sums need float32"
     if not reports_written_pages():

@@ -68,15 +68,17 @@ class GradientsInBuffers:
         self._slots: dict[torch.Tensor, torch.Tensor] = {
             place.parameter: gradient_buffers[place.bucket][place.start : place.stop] for place in places
         }
+        self._places: dict[torch.Tensor, ParameterPlace] = {place.parameter: place for place in places}
         self._views = {parameter: self._view(parameter) for parameter in self._slots}
         self._storages = {parameter: view.untyped_storage() for parameter, view in self._views.items()}
         for first in [*self._slots][:1]:  # a frozen stage has none
             self._num_own_uses, self._num_own_tensors = self._num_uses(first), self._num_tensors(first)
         self._addresses = {parameter: slot.data_ptr() for parameter, slot in self._slots.items()}
+        self._strides = {parameter: view.stride() for parameter, view in self._views.items()}
         self._are_means = False  # whether they were averaged, and no pass came since
 
     def _view(self, parameter: torch.Tensor) -> torch.Tensor:
-        return in_own_storage(self._slots[parameter].view(parameter.shape))
+        return in_own_storage(self._places[parameter].shaped(self._slots[parameter]))
 
     def _num_uses(self, parameter: torch.Tensor) -> int:
         """Number of references to its view, and to tensors with the same memory, such as `p.grad.detach()`."""
@@ -91,7 +93,7 @@ class GradientsInBuffers:
     def _vacate(self, parameter: torch.Tensor) -> None:
         """Called before something else is written to its place in the gradient buffer."""
         view = self._views[parameter]
-        is_own = view.data_ptr() == self._addresses[parameter] and view.is_contiguous()
+        is_own = view.data_ptr() == self._addresses[parameter] and view.stride() == self._strides[parameter]
         del view
         if is_own and self._num_uses(parameter) == self._num_own_uses:
             return
@@ -124,7 +126,7 @@ class GradientsInBuffers:
         return (
             gradient is self._views[parameter]
             and gradient.data_ptr() == self._addresses[parameter]
-            and gradient.is_contiguous()
+            and gradient.stride() == self._strides[parameter]
         )
 
     @torch.no_grad()

@@ -6,10 +6,14 @@ sends 2 (N-1)/N of the gradients to others.
 
 from __future__ import annotations
 
+from typing import Any
+
 from hpctrain.arrays.library import host_buffer
 from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_reduce import choose
 from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives.device import operations
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.communicator import Steps, run
@@ -47,6 +51,22 @@ class AllReduceGradients(PrivateGradientBuffers):
         self._group.all_reduce(notes, Op.SUM)
         for gradient_buffer in self._gradient_buffers:
             self._group.all_reduce(gradient_buffer, Op.MEAN, self._algorithm)
+
+
+class DeviceAllReduce(PrivateGradientBuffers):
+    """Implements `GradientSync` with a transport: each buffer is queued when it and all earlier ones are full."""
+
+    def __init__(self, group: Group, transport: DeviceTransport) -> None:
+        super().__init__(group)
+        self._transport = transport
+        self.description = f"all_reduce ({transport.description})"
+
+    def finish(self, notes: Notes) -> None:
+        """The stream waits for all buffers, the host only for the notes."""
+        queued: list[Any] = [operations.all_reduce(self._transport, one, Op.MEAN) for one in self._gradient_buffers]
+        self._group.all_reduce(notes, Op.SUM)
+        for mean in queued:
+            mean.wait()
 
 
 class BackwardAllReduce(PrivateGradientBuffers):
