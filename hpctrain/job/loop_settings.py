@@ -46,4 +46,7 @@ def check_arguments(arguments: Mapping[str, Any]) -> tuple[Training, Comm]:
             raise
         raise SettingsError(f"accumulate_batches: {error}") from None
     comm = load_section(Comm, {name: arguments[name] for name in _OF_COMM if name in arguments})
-    return training, comm.model_copy(update={name: arguments[name] for name in _UNBOUNDED if name in arguments})
+    unbounded = {name: arguments[name] for name in _UNBOUNDED if name in arguments}
+    if bucket_bytes == comm.bucket_bytes:
+        unbounded["bucket_bytes"] += 1  # the same buckets, but not the default, which GPUs replace by a larger one
+    return training, comm.model_copy(update=unbounded)

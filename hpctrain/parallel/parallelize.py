@@ -17,7 +17,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.checks.agreement import agree, describe
 from hpctrain.parallel.divisible import DivisibleModel, Stage, build_stage
-from hpctrain.parallel.plan import Plan, schedule_of
+from hpctrain.parallel.plan import DEFAULT_BUCKET_BYTES, Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.schedules.placement import Placement
@@ -88,7 +88,7 @@ def parallelize(
             accumulate_batches=training.accumulate,
             micro_batches=training.micro_batches if training.reproducible else 0,
             algorithm=comm.algorithm,
-            bucket_bytes=comm.bucket_bytes if "bucket_bytes" in comm.model_fields_set else None,
+            bucket_bytes=None if comm.bucket_bytes == DEFAULT_BUCKET_BYTES else comm.bucket_bytes,
             verify_every=comm.verify_every,
             verify_action=comm.verify_action,
         )

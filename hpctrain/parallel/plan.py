@@ -28,6 +28,7 @@ from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyI
 from hpctrain.parallel.data.weight_partition import WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
+from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
@@ -75,6 +76,7 @@ class Plan:
         notes: messages for the user, e.g. why ranks do not share memory.
         has_sync_batch_norm: whether layers normalise with the samples of all replicas; in stages they cannot train.
         transport: of the axis "data", for the arrays of the model; None if they go over MPI.
+        channel: reserves it for this model.
         is_on_device: whether the model is on a GPU, or has a transport. Its parameters then keep their memory format,
             and are aligned in their buckets; the padding holds zeros.
     """
@@ -98,6 +100,7 @@ class Plan:
     parts: Mapping[str, Parts] = field(default_factory=dict)
     has_sync_batch_norm: bool = False
     transport: DeviceTransport | None = None
+    channel: ModelChannel | None = None
     is_on_device: bool = False
 
     group = RenamedAttribute("world")
@@ -247,10 +250,13 @@ class Plan:
         stages = axes["pipeline"].size
         like = like_weights(model)
         transport = None if like is None else axes["data"].transport(like)
+        channel = None
+        # Other strategies send after backward, and write state by buckets, which must fit on any device.
+        if transport and settings.strategy == "all_reduce" and settings.compression == "none":
+            channel = ModelChannel(axes["data"], like)
+            transport = channel.transport
         if bucket_bytes is None:
-            # Other strategies write state by buckets, which must fit on any device.
-            is_plain = settings.strategy == "all_reduce" and settings.compression == "none"
-            bucket_bytes = DEVICE_BUCKET_BYTES if transport and is_plain else DEFAULT_BUCKET_BYTES
+            bucket_bytes = DEVICE_BUCKET_BYTES if channel else DEFAULT_BUCKET_BYTES
         inputs = StrategyInputs(
             axes["data"],
             model,
@@ -298,6 +304,7 @@ class Plan:
             parts=parts or {},
             has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
             transport=transport,
+            channel=channel,
             is_on_device=transport is not None or is_on_gpu(model),
         )
 
@@ -365,6 +372,8 @@ class Plan:
         """`close` for a plan that has no weights, because the model was refused. All ranks."""
         self.execution_mode.close()
         self.messages.close()
+        if self.channel:
+            self.channel.release()
         self.close_axes(self.axes, self.world)
 
 

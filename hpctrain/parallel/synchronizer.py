@@ -270,6 +270,8 @@ class Synchronizer:
         temporary = self.plan.gradient_sync.temporary_buffers
         may_leave = self._started or bool(temporary and not temporary.last_for_step)
         if may_leave:
+            if self.plan.gradient_sync.overlaps_backward:
+                self._trainable.before_send(number)
             self.plan.gradient_sync.start(number)
         return may_leave and self.plan.gradient_sync.overlaps_backward
 
@@ -328,6 +330,8 @@ class Synchronizer:
 
     def _exchange(self, adds_to_means: bool = False) -> Notes:
         self.join_hooks.begin_average()
+        if self._has_raised:
+            self.plan.gradient_sync.wait_for_started()
         of_model = self._trainable.collect(adds_to_means=adds_to_means)
         notes = np.append(of_model, self._options.notes(self.join_hooks.has_batch))
         if self._read_gradients:
@@ -403,6 +407,7 @@ class Synchronizer:
     def drop_step(self) -> None:
         """Discard the gradients of the last backward passes without a step. All ranks."""
         if not self._to_step and self._notes is None:
+            self.plan.gradient_sync.wait_for_started()
             self._finish(np.append(self._trainable.collect(), self._options.notes()))
         self.plan.gradient_sync.skip_step()
         self.plan.weight_sync.skip_step()

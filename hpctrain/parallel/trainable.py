@@ -215,6 +215,9 @@ class Trainable(Protocol):
     def marked(self) -> Sequence[str]:
         """Names of the parameters to which the first notes refer: whether each has a gradient."""
 
+    def before_send(self, number: int) -> None:
+        """Complete the gradient buffer of a full bucket, which is about to be sent during the pass."""
+
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Copy this rank's gradients to the gradient buffers.
 

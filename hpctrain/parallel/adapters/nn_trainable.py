@@ -169,6 +169,9 @@ class NnTrainable:
         """None: all parameters always have a gradient."""
         return []
 
+    def before_send(self, number: int) -> None:
+        """Does nothing: layers add to the gradient buffers."""
+
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """The notes are whether gradients of the last step are left, and 1 for this rank.
 

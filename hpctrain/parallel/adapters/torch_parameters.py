@@ -29,14 +29,14 @@ NUMBERS = {"step", "mu_product", "eta", "mu"}
 class ParameterPlace:
     """Position of a parameter: elements `start` to `stop` of a bucket.
 
-    `axes`: its dims in the order of memory, the outermost first: (0, 2, 3, 1) for channels_last; () for C order.
+    `order`: its dims in the order of memory, the outermost first: (0, 2, 3, 1) for channels_last; () for C order.
     """
 
     parameter: torch.nn.Parameter
     bucket: int
     start: int
     stop: int
-    axes: tuple[int, ...] = ()
+    order: tuple[int, ...] = ()
     shape: tuple[int, ...] = field(init=False)  # in `consensus` the parameter may have another
 
     def __post_init__(self) -> None:
@@ -48,18 +48,18 @@ class ParameterPlace:
 
     def shaped(self, elements: torch.Tensor) -> torch.Tensor:
         """A view of all its 1-D `elements`, with the shape and strides of the parameter."""
-        if not self.axes:
+        if not self.order:
             return elements.view(self.shape)
-        stored = elements.view([self.shape[axis] for axis in self.axes])
-        return stored.permute([self.axes.index(axis) for axis in range(len(self.axes))])
+        stored = elements.view([self.shape[axis] for axis in self.order])
+        return stored.permute([self.order.index(axis) for axis in range(len(self.order))])
 
-    def flat(self, tensor: torch.Tensor) -> torch.Tensor:
+    def flattened(self, tensor: torch.Tensor) -> torch.Tensor:
         """The inverse of `shaped`; a copy if the tensor has other strides."""
-        return (tensor.permute(self.axes) if self.axes else tensor).reshape(-1)
+        return (tensor.permute(self.order) if self.order else tensor).reshape(-1)
 
 
-def channels_last_axes(tensor: torch.Tensor) -> tuple[int, ...]:
-    """`ParameterPlace.axes`. The strides decide: a 1 x 1 kernel is contiguous in both formats, but shows its own."""
+def channels_last_order(tensor: torch.Tensor) -> tuple[int, ...]:
+    """`ParameterPlace.order`. The strides decide: a 1 x 1 kernel is contiguous in both formats, but shows its own."""
     memory_format = {4: torch.channels_last, 5: torch.channels_last_3d}.get(tensor.dim())
     if memory_format is None or not tensor.is_contiguous(memory_format=memory_format):
         return ()

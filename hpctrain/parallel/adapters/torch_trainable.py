@@ -20,7 +20,7 @@ from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.buckets import BucketParameter, Slot
 from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_graphs
 from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
-from hpctrain.parallel.adapters.gradients.torch_gradients import MissingGradients, gradients_of
+from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPasses, MissingGradients, gradients_of
 from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
 from hpctrain.parallel.adapters.torch_hidden_state import visible
@@ -29,7 +29,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
     ParameterViews,
-    channels_last_axes,
+    channels_last_order,
     in_own_storage,
     take_over_changes,
 )
@@ -86,10 +86,10 @@ class TorchTrainable:
             )
             for name, p in named
         ]
-        cuts = plan.cut_buckets(entries)
-        axes = [channels_last_axes(p) if plan.is_on_device and name not in plan.parts else () for name, p in named]
+        cuts = self._cuts = plan.cut_buckets(entries)
+        orders = [channels_last_order(p) if plan.is_on_device and name not in plan.parts else () for name, p in named]
         in_order = {
-            slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop, axes[slot.index])
+            slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop, orders[slot.index])
             for number, slots in enumerate(cuts)
             for slot in slots
         }
@@ -209,6 +209,11 @@ class TorchTrainable:
     def marked(self) -> Sequence[str]:
         """All trained parameters."""
         return self._names
+
+    def before_send(self, number: int) -> None:
+        """Rounds the float32 sums of several passes."""
+        if isinstance(self._gradients, GradientsOfPasses):
+            self._gradients.round_sums(self._parameters[slot.index] for slot in self._cuts[number])
 
     @on_plain_tensors
     def collect(self, *, adds_to_means: bool = False) -> Notes:

@@ -92,8 +92,8 @@ class WholeStep:
                 like = like_state(source, name, self._masters.get(parameter, parameter), options[parameter])
                 value = from_host(source.read(name), like)
                 # A copy in memory of torch. Fused kernels need the strides of the parameter.
-                has_axes = place.axes and value.shape == place.shape
-                value = place.shaped(place.flat(value)) if has_axes else value
+                has_order = place.order and value.shape == place.shape
+                value = place.shaped(place.flattened(value)) if has_order else value
                 self._optimizer.state[parameter][kind] = value.clone()
 
 

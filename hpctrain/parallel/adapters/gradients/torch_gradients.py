@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 from sys import getrefcount
@@ -293,12 +293,15 @@ class GradientsOfPasses(GradientsAddedToMeans):
         slot.zero_()
 
     @torch.no_grad()
+    def round_sums(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Move the sums of these parameters to the gradient buffers."""
+        for parameter in parameters:
+            if (total := self._sums.pop(parameter, None)) is not None and self._is_stored(parameter):
+                self._slots[parameter].copy_(total.add_(self._slots[parameter]))
+
     def collect(self) -> list[bool]:
         """Rounds the sums."""
-        for parameter, total in self._sums.items():
-            if self._is_stored(parameter):
-                self._slots[parameter].copy_(total.add_(self._slots[parameter]))
-        self._sums.clear()
+        self.round_sums([*self._sums])
         return super().collect()
 
     def forget(self) -> None:

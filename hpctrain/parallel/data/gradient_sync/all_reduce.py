@@ -6,7 +6,7 @@ sends 2 (N-1)/N of the gradients to others.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 
 from hpctrain.arrays.library import host_buffer
 from hpctrain.collectives.all_gather import all_gather_steps
@@ -23,9 +23,11 @@ from hpctrain.layout.segments import segments
 from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
+    BUCKETS_ON_DEVICE,
     NUM_CHANNELS,
     POLL_SECONDS,
     BucketQueue,
+    DeviceBucketQueue,
     PrivateGradientBuffers,
 )
 from hpctrain.parallel.data.weight_partition import NodeSlices
@@ -54,19 +56,36 @@ class AllReduceGradients(PrivateGradientBuffers):
 
 
 class DeviceAllReduce(PrivateGradientBuffers):
-    """Implements `GradientSync` with a transport: each buffer is queued when it and all earlier ones are full."""
+    """Implements `GradientSync` with a transport: buffers are averaged during backward, and stay on their device.
+
+    16-bit gradients are sent and summed in float32, and the mean is rounded once.
+    """
 
     def __init__(self, group: Group, transport: DeviceTransport) -> None:
         super().__init__(group)
         self._transport = transport
+        self._queue = DeviceBucketQueue(self._average)
+        self.overlaps_backward = group.size > 1
+        self.fewest_buckets = BUCKETS_ON_DEVICE if group.size > 1 else 1
         self.description = f"all_reduce ({transport.description})"
 
+    def start(self, number: int) -> None:
+        """Add the buffer to the queue."""
+        if self.overlaps_backward:
+            self._queue.fill(number)
+
+    def wait_for_started(self) -> None:
+        """The host goes on."""
+        self._queue.wait()
+
     def finish(self, notes: Notes) -> None:
-        """The stream waits for all buffers, the host only for the notes."""
-        queued: list[Any] = [operations.all_reduce(self._transport, one, Op.MEAN) for one in self._gradient_buffers]
-        self._group.all_reduce(notes, Op.SUM)
-        for mean in queued:
-            mean.wait()
+        """The hosts sum the notes first: if their calls differ they raise an error, before a stream waits for ever."""
+        if self._group.size > 1:
+            self._group.all_reduce(notes, Op.SUM)
+            self._queue.finish(len(self._gradient_buffers))
+
+    def _average(self, number: int) -> Callable[[], object]:
+        return operations.all_reduce(self._transport, self._gradient_buffers[number], Op.MEAN).run
 
 
 class BackwardAllReduce(PrivateGradientBuffers):

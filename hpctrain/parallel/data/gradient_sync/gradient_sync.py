@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +20,7 @@ T = TypeVar("T")
 NUM_CHANNELS = 4  # ranks that compute answer late; several channels keep the link between nodes busy meanwhile
 # On four hosts with 100 Mbit/s, a step with 4 MB of gradients took 781 ms with one bucket, and 702 with 16.
 BUCKETS_IN_BACKWARD = 16
+BUCKETS_ON_DEVICE = 4  # three quarters of a small model are sent during backward, in few launches
 POLL_SECONDS = 1e-3  # of an all-reduce during backward, from which each poll takes time: docs/decisions/background.md
 
 
@@ -74,6 +76,9 @@ class GradientSync(Protocol):
         Not collective: ranks may fill buffers in any order, or leave the sending to `finish`. The buffer must not be
         used until then.
         """
+
+    def wait_for_started(self) -> None:
+        """Let the current stream wait for the buffers on a transport, so that a failed pass may overwrite them."""
 
     def end_round(self) -> None:
         """End a backward pass, also one that this rank has skipped; all ranks call it equally often in a step."""
@@ -137,6 +142,9 @@ class StatelessGradientSync:
 
     def start(self, number: int) -> None:
         """Does nothing: buffers are sent after backward."""
+
+    def wait_for_started(self) -> None:
+        """Does nothing."""
 
     def end_round(self) -> None:
         """Does nothing: gradients of several passes are added in place."""
@@ -260,6 +268,36 @@ class BucketQueue:
         for bucket in buckets:
             yield Condition(partial(full.__contains__, bucket))
             yield from self._exchange(bucket, channel)
+
+
+class DeviceBucketQueue:
+    """`BucketQueue` for a transport, without a thread: a bucket starts when it and all earlier ones are full."""
+
+    def __init__(self, start: Callable[[int], Callable[[], object]]) -> None:
+        """`start(bucket)` queues its exchange, and returns a function that lets the stream wait for it."""
+        self._start = start
+        self._full: set[int] = set()
+        self._num_started = 0
+        self._waits: deque[Callable[[], object]] = deque()
+
+    def fill(self, bucket: int) -> None:
+        """A bucket is full."""
+        self._full.add(bucket)
+        while self._num_started in self._full:
+            self._waits.append(self._start(self._num_started))
+            self._num_started += 1
+
+    def wait(self) -> None:
+        """Let the stream wait for the buckets that have started."""
+        while self._waits:
+            self._waits.popleft()()
+
+    def finish(self, num_buckets: int) -> None:
+        """Start the remaining buckets of the pass, and let the stream wait for all."""
+        for bucket in range(num_buckets):
+            self.fill(bucket)
+        self._full, self._num_started = set(), 0
+        self.wait()
 
 
 class Accumulation(Protocol):

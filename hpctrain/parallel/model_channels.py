@@ -1,0 +1,32 @@
+"""A transport for the buckets of each model.
+
+Buckets start when they are full, which differs between ranks that leave different parameters unused. On a transport
+that other models, SyncBatchNorm or the user's hooks use too, NCCL would then combine unrelated arrays.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+from weakref import WeakSet
+
+from hpctrain.collectives.group import Group
+
+
+class ModelChannel:
+    """A channel of a group that no other model uses. It is free again after `release`, or with this object gone."""
+
+    def __init__(self, group: Group, like: Any) -> None:
+        """`like`: an array that the group's transports carry. All ranks."""
+        self._group = group
+        taken = group.comm.gather_objects({other._number for other in _IN_USE if other._group is group})
+        self._number: int = next(number for number in count() if not any(number in own for own in taken))
+        self.transport = group.transport(like, f"model {self._number}")
+        _IN_USE.add(self)
+
+    def release(self) -> None:
+        """The model has waited for its last operation."""
+        _IN_USE.discard(self)
+
+
+_IN_USE: WeakSet[ModelChannel] = WeakSet()
