@@ -189,7 +189,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_first = _case(item) == first_cases[_function(item)]  # no test is without any
         is_shared_out = config.getoption("--share-out") and _is_of_another(item, needs, here, is_first)
         is_here = everybody.rank < here.size and needs.fit(here, everybody.size) and not is_shared_out
-        (kept if is_here else left_out).append(item)
+        lacks_emulator = item.get_closest_marker("emulated") and "cuda_emulator" not in sys.modules
+        (kept if is_here and not lacks_emulator else left_out).append(item)
     items[:] = sorted(kept, key=_size, reverse=True)
     config.hook.pytest_deselected(items=left_out)
 
@@ -263,7 +264,7 @@ def _on_nodes(group: Group, num_nodes: int) -> Iterator[Group]:
 
     from hpctrain import Group
 
-    placed = Group(SeveralNodes(group.comm, num_nodes))
+    placed = Group(SeveralNodes(group.comm, num_nodes), device_path=group.device_path)
     yield placed
     placed.close()
 
