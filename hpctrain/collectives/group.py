@@ -436,6 +436,10 @@ class Group:
         """
         return self._device_paths.transport(array, channel)
 
+    def agree_on_path(self, array: Any) -> None:
+        """If only some ranks have this array on a GPU, this group and later parts of it are "staged". All ranks."""
+        self._device_paths.agree(array)
+
     def may_transport(self, array: Any) -> bool:
         """False if `transport` is known to return None. Any rank may ask."""
         return self._device_paths.may_transport(array)

@@ -59,6 +59,16 @@ class DevicePaths:
         is_on_gpu = package == "cupy" or (package == "torch" and array.is_cuda)
         return is_on_gpu and self.chosen in ("auto", "nccl") and package not in self._obstacles
 
+    def agree(self, array: Any) -> None:
+        """See `Group.agree_on_path`."""
+        kinds = self._nodes.comm.gather_objects(package_of(array) if gpu_arrays_of(array) else "")
+        if len(set(kinds)) > 1 and self.chosen != "staged":
+            obstacle = "only some ranks compute on GPUs"
+            if self.chosen != "auto":
+                raise EnvironmentProblem(f'the path "{self.chosen}" cannot be used, since {obstacle}: use "auto"')
+            self.close()
+            self.chosen, self._obstacles = "staged", {"auto": obstacle}
+
     def transport(self, array: Any, channel: str = "") -> DeviceTransport | None:
         """See `Group.transport`."""
         if not self.may_transport(array):

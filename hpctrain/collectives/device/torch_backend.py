@@ -38,7 +38,7 @@ class _ProcessGroup:
         self._world_ranks = list(world_ranks)
         self._num_nodes = num_nodes
         self._timeout = timedelta(seconds=timeout_seconds)
-        self._group: Any = None
+        self.process_group: Any = None
 
     def meet(self, comm: Communicator) -> None:
         """At a store, whose address travels over `comm`."""
@@ -53,47 +53,47 @@ class _ProcessGroup:
 
     def all_reduce(self, array: torch.Tensor, op: Op) -> Work:
         """See `Backend`."""
-        return self._start(self._group.allreduce, [_real(array)], _with(dist.AllreduceOptions(), op, array))
+        return self._start(self.process_group.allreduce, [_real(array)], _with(dist.AllreduceOptions(), op, array))
 
     def reduce(self, array: torch.Tensor, root: int, op: Op) -> Work:
         """See `Backend`."""
         options = _with(dist.ReduceOptions(), op, array)
         options.rootRank = root
-        return self._start(self._group.reduce, [_real(array)], options)
+        return self._start(self.process_group.reduce, [_real(array)], options)
 
     def reduce_scatter(self, part: torch.Tensor, whole: torch.Tensor, op: Op) -> Work:
         """See `Backend`."""
         options = _with(dist.ReduceScatterOptions(), op, whole)
-        return self._start(self._group._reduce_scatter_base, _real(part), _real(whole), options)
+        return self._start(self.process_group._reduce_scatter_base, _real(part), _real(whole), options)
 
     def all_gather(self, whole: torch.Tensor, part: torch.Tensor) -> Work:
         """See `Backend`."""
-        return self._start(self._group._allgather_base, _bytes(whole), _bytes(part))
+        return self._start(self.process_group._allgather_base, _bytes(whole), _bytes(part))
 
     def broadcast(self, array: torch.Tensor, root: int) -> Work:
         """See `Backend`."""
         options = dist.BroadcastOptions()
         options.rootRank = root
-        return self._start(self._group.broadcast, [_bytes(array)], options)
+        return self._start(self.process_group.broadcast, [_bytes(array)], options)
 
     def abort(self) -> None:
         """See `Backend`."""
-        if self._group is not None:
-            self._group.abort()
+        if self.process_group is not None:
+            self.process_group.abort()
 
     def close(self) -> None:
         """See `Backend`."""
-        if self._group is not None:
-            self._group.shutdown()
-            self._group = None
+        if self.process_group is not None:
+            self.process_group.shutdown()
+            self.process_group = None
             del self._members
 
     def _start(self, call: Callable[..., Work], *arguments: Any) -> Work:
         return call(*arguments)
 
     def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> list[Work]:
-        arrivals = [self._group.recv([_bytes(array)], peer, 0) for array, peer in receives]
-        return arrivals + [self._group.send([_bytes(array)], peer, 0) for array, peer in sends]
+        arrivals = [self.process_group.recv([_bytes(array)], peer, 0) for array, peer in receives]
+        return arrivals + [self.process_group.send([_bytes(array)], peer, 0) for array, peer in sends]
 
     def _sum(self, number: int, device: str) -> int:
         total = torch.full((1,), number, device=device)
@@ -122,7 +122,7 @@ class TorchNccl(_ProcessGroup):
         options._timeout = self._timeout
         options.global_ranks_in_group = self._world_ranks
         options.group_name = self._name
-        self._group = dist.ProcessGroupNCCL(*self._members, options)
+        self.process_group = dist.ProcessGroupNCCL(*self._members, options)
         # A sum that never ends must not hold up the default stream.
         with torch.cuda.stream(torch.cuda.Stream()):  # type: ignore[no-untyped-call]
             return self._sum(number, "cuda")
@@ -130,11 +130,11 @@ class TorchNccl(_ProcessGroup):
     def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Work:
         """As batch_isend_irecv does. A message outside a group would create a communicator for its two ranks."""
         with torch.cuda.device(self.device):
-            self._group._start_coalescing()
+            self.process_group._start_coalescing()
             try:
                 self._post(sends, receives)
             finally:
-                work: Work = self._group._end_coalescing()
+                work: Work = self.process_group._end_coalescing()
         return work
 
     def mark(self) -> IsDone | None:
@@ -146,7 +146,7 @@ class TorchNccl(_ProcessGroup):
 
     def error(self) -> str:
         """torch's watchdog sets it a minute before it ends the process."""
-        group = self._group
+        group = self.process_group
         return "" if group is None else _ERRORS.get(group.get_error().name, "")
 
     def _has_reached(self, event: Any) -> bool:
@@ -180,7 +180,7 @@ class TorchGloo(_ProcessGroup):
     def connect(self, number: int) -> int:
         """See `Backend`."""
         self._stream = ThreadPoolExecutor(1, "hpctrain gloo")
-        self._group = dist.ProcessGroupGloo(*self._members, self._timeout)
+        self.process_group = dist.ProcessGroupGloo(*self._members, self._timeout)
         return self._sum(number, "cpu")
 
     def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Work:
@@ -196,7 +196,7 @@ class TorchGloo(_ProcessGroup):
 
     def close(self) -> None:
         """See `Backend`."""
-        if self._group is not None:
+        if self.process_group is not None:
             self._stream.shutdown()
         super().close()
 

@@ -56,7 +56,7 @@ class DeviceTransport:
         """`backend` is connected, unless this rank is alone; `calls` are those of the group."""
         self.rank, self.size = rank, len(calls.world_ranks)
         self.description, self.device = backend.description, backend.device
-        self._backend = backend
+        self.backend = backend
         self._traffic = calls.traffic
         self._calls = calls.of_transport()
         self._queue = DeviceQueue(backend.error, backend.close)
@@ -67,45 +67,45 @@ class DeviceTransport:
         """Combine the arrays of all ranks, in place."""
         if self.size == 1 or not array.nbytes:
             return DeviceWork()
-        flat = self._backend.plain(array)
+        flat = self.backend.plain(array)
         with self._calls.collective("device all_reduce", flat, op) as call:
-            work = self._backend.all_reduce(flat, op.pairwise)
+            work = self.backend.all_reduce(flat, op.pairwise)
         return self._queued(call, work, self._share(2 * flat.nbytes), [flat], op)
 
     def reduce(self, array: Any, root: int, op: Op = Op.SUM) -> DeviceWork:
         """Combine the arrays of all ranks into that of `root`; the others are undefined afterwards."""
         if self.size == 1 or not array.nbytes:
             return DeviceWork()
-        flat = self._backend.plain(array)
+        flat = self.backend.plain(array)
         with self._calls.collective("device reduce", flat, op, root) as call:
-            work = self._backend.reduce(flat, root, op.pairwise)
+            work = self.backend.reduce(flat, root, op.pairwise)
         return self._queued(call, work, self._share(flat.nbytes), [flat], op if self.rank == root else op.pairwise)
 
     def reduce_scatter(self, part: Any, whole: Any, op: Op = Op.SUM) -> DeviceWork:
         """Combine `whole`, of `size` equal parts, and keep that of this rank. `part` may be its place in `whole`."""
-        part, whole = self._backend.plain(part), self._backend.plain(whole)
+        part, whole = self.backend.plain(part), self.backend.plain(whole)
         if self.size == 1 or not whole.nbytes:
             return _copied(whole, part)
         with self._calls.collective("device reduce_scatter", whole, op) as call:
-            work = self._backend.reduce_scatter(part, whole, op.pairwise)
+            work = self.backend.reduce_scatter(part, whole, op.pairwise)
         return self._queued(call, work, self._share(whole.nbytes), [part, whole], op)
 
     def all_gather(self, whole: Any, part: Any) -> DeviceWork:
         """Fill `whole` with the equal parts of all ranks. `part` may be its place in `whole`."""
-        part, whole = self._backend.plain(part), self._backend.plain(whole)
+        part, whole = self.backend.plain(part), self.backend.plain(whole)
         if self.size == 1 or not whole.nbytes:
             return _copied(part, whole)
         with self._calls.collective("device all_gather", whole) as call:
-            work = self._backend.all_gather(whole, part)
+            work = self.backend.all_gather(whole, part)
         return self._queued(call, work, self._share(whole.nbytes), [whole, part])
 
     def broadcast(self, array: Any, root: int) -> DeviceWork:
         """Copy the array of `root` to all ranks."""
         if self.size == 1 or not array.nbytes:
             return DeviceWork()
-        flat = self._backend.plain(array)
+        flat = self.backend.plain(array)
         with self._calls.collective("device broadcast", flat, root=root) as call:
-            work = self._backend.broadcast(flat, root)
+            work = self.backend.broadcast(flat, root)
         return self._queued(call, work, self._share(flat.nbytes), [flat])
 
     def exchange(self, sends: Sequence[Message] = (), receives: Sequence[Message] = ()) -> DeviceWork:
@@ -117,7 +117,7 @@ class DeviceTransport:
             return DeviceWork()
         first, peer = (receives or sends)[0]
         with self._calls.message("device recv" if receives else "device send", first, peer) as call:
-            work = self._backend.exchange(sends, receives)
+            work = self.backend.exchange(sends, receives)
         return self._queued(call, work, sum(array.nbytes for array, _ in sends), [*sends, *receives])
 
     def close(self) -> None:
@@ -132,7 +132,7 @@ class DeviceTransport:
 
     def _sorted(self, messages: Sequence[Message]) -> tuple[list[Message], list[Any]]:
         """The messages with other ranks, and the arrays of those with this one; none is empty."""
-        filled = [(self._backend.plain(array), peer) for array, peer in messages if array.nbytes]
+        filled = [(self.backend.plain(array), peer) for array, peer in messages if array.nbytes]
         own = [array for array, peer in filled if peer == self.rank]
         return [(array, peer) for array, peer in filled if peer != self.rank], own
 
@@ -145,7 +145,7 @@ class DeviceTransport:
         def wait() -> None:
             with recorder.repeat(record, self._calls.traffic) as waiting, self._traffic.device_wait():
                 work.wait()
-            if is_done := self._backend.mark():
+            if is_done := self.backend.mark():
                 self._queue.add(recorder.record_of(waiting), is_done)
             if op.is_mean:
                 with device_arrays_of(arrays[0]).on_gpu_of(arrays[0]):

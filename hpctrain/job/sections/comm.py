@@ -62,7 +62,10 @@ class Comm(Section):
         description="if weights differ: end all ranks with a message, or copy the weights of the lowest correct rank",
     )
     bucket_bytes: int = Field(
-        4 * 2**20, ge=1, description="gradients are sent in buckets of about this many bytes, and at least one array"
+        4 * 2**20,
+        ge=1,
+        description="gradients are sent in buckets of about this many bytes, and at least one array; "
+        "with NCCL the default stands for 25 MiB",
     )
     device_path: Literal["auto", "nccl", "cuda_aware", "staged", "gloo"] = Field(
         "auto",

@@ -227,6 +227,15 @@ def test_a_closed_path_that_is_asked_for_is_an_error(path: str, words: str) -> N
     assert words in messages[0]
 
 
+def test_ranks_with_and_without_a_gpu_agree_to_go_through_the_host() -> None:
+    def broadcast(group: Group) -> list[float]:
+        array = on_gpu(group.rank, np.zeros(3)) if group.rank else np.ones(3)
+        group.agree_on_path(array)
+        return cupy.asnumpy(group.split(0).broadcast(array)).tolist()
+
+    assert on_ranks(3, broadcast) == [[1.0] * 3] * 3
+
+
 def test_a_path_is_opened_once(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     closed: list[nccl.NcclCommunicator] = []
