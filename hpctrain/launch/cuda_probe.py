@@ -1,8 +1,8 @@
 """Test for CUDA-aware MPI: reads and writes GPU memory in a child process, which may crash.
 
 An MPI built without CUDA treats an address in GPU memory as one in host memory, and crashes. So `python -m
-hpctrain.launch.cuda_probe GPU`, a world of one, sends itself an array in GPU memory, and reduces one. Exit code 0 is
-the proof. It calls the CUDA driver directly, so neither CuPy nor torch is needed.
+hpctrain.launch.cuda_probe GPU`, a world of one, sends itself arrays in GPU memory. Exit code 0 is the proof. It calls
+the CUDA driver or AMD's HIP directly, so neither CuPy nor torch is needed.
 
 It cannot test transfers between two GPUs, which would need a second rank.
 """
@@ -14,7 +14,7 @@ import resource
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -30,6 +30,14 @@ if TYPE_CHECKING:
 LIMIT_SECONDS = 60
 LENGTHS = (16, 2**20)
 """Lengths of messages in numbers of four bytes: MPI sends short and long ones in different ways."""
+
+_LIBRARIES = {"CUDA": ["libcuda.so.1"], "HIP": [f"libamdhip64.so{version}" for version in ("", ".7", ".6", ".5")]}
+_IN_HIP = {
+    "cuMemAlloc_v2": "hipMalloc",
+    "cuMemcpyHtoD_v2": "hipMemcpyHtoD",
+    "cuMemcpyDtoH_v2": "hipMemcpyDtoH",
+    "cuCtxSynchronize": "hipDeviceSynchronize",
+}
 
 
 def prove_cuda_aware(device: int) -> None:
@@ -70,16 +78,11 @@ class Gpu(Protocol):
         """Copy an array from the GPU."""
 
 
-def round_trip(comm: Communicator, reduce_local: Callable[[Any, Any, Any], None], gpu: Gpu) -> None:
-    """Send numbers on the GPU to this rank itself, and add some; raises EnvironmentProblem for wrong results.
-
-    `reduce_local` is `comm.mpi.reduce_local`. It shows that MPI computes on GPU memory: a world of one has no other
-    all-reduce.
-    """
+def round_trip(comm: Communicator, gpu: Gpu) -> None:
+    """Send numbers on the GPU to this rank itself; raises EnvironmentProblem for wrong results."""
     import numpy as np
 
     from hpctrain.comm.communicator import sendrecv
-    from hpctrain.comm.operation import Op
 
     for length in LENGTHS:
         numbers = np.arange(1, length + 1, dtype=np.float32)
@@ -87,26 +90,29 @@ def round_trip(comm: Communicator, reduce_local: Callable[[Any, Any, Any], None]
         here: Any = outgoing  # a buffer for MPI, but not a NumPy array
         there: Any = incoming
         sendrecv(comm, here, comm.rank, there, comm.rank)
-        _check("a message", gpu.download(incoming), numbers)
-        reduce_local(outgoing, incoming, Op.SUM)
-        _check("a sum", gpu.download(incoming), 2 * numbers)
+        if wrong := int((gpu.download(incoming) != numbers).sum()):
+            raise EnvironmentProblem(f"a message of {length} numbers in GPU memory returned {wrong} wrong ones")
 
 
-def _check(what: str, found: np.ndarray, expected: np.ndarray) -> None:
-    if wrong := int((found != expected).sum()):
-        raise EnvironmentProblem(f"{what} of {expected.size} numbers in GPU memory returned {wrong} wrong ones")
+def _load_driver() -> tuple[str, ctypes.CDLL]:
+    """The name of the platform, and its library."""
+    for platform, names in _LIBRARIES.items():
+        for name in names:
+            with suppress(OSError):
+                return platform, ctypes.CDLL(name)
+    raise EnvironmentProblem("neither the CUDA driver (libcuda.so.1) nor HIP (libamdhip64.so) is in the library path")
 
 
 class CudaDriver:
-    """Implements `Gpu` by the library of the driver, which every machine with a GPU has."""
+    """Implements `Gpu` by the library of NVIDIA's driver, or by HIP, which has the same functions."""
 
     def __init__(self, device: int) -> None:
         """Raises EnvironmentProblem if there is no driver or no such GPU."""
-        try:
-            self._library = ctypes.CDLL("libcuda.so.1")
-        except OSError as error:
-            raise EnvironmentProblem(f"no CUDA driver ({error})") from error
+        self._platform, self._library = _load_driver()
         self._device = device
+        if self._platform == "HIP":
+            self._call("hipSetDevice", ctypes.c_int(device))
+            return
         handle, context = ctypes.c_int(), ctypes.c_void_p()
         self._call("cuInit", ctypes.c_uint(0))
         self._call("cuDeviceGet", ctypes.byref(handle), ctypes.c_int(device))
@@ -120,6 +126,7 @@ class CudaDriver:
         pointer, num_bytes = ctypes.c_uint64(), ctypes.c_size_t(values.nbytes)
         self._call("cuMemAlloc_v2", ctypes.byref(pointer), num_bytes)
         self._call("cuMemcpyHtoD_v2", pointer, ctypes.c_void_p(values.ctypes.data), num_bytes)
+        self._call("cuCtxSynchronize")  # the copy may return before the numbers have arrived
         return GpuMemory(pointer.value, values.size, values.dtype, self._device, stream=0)
 
     def download(self, memory: GpuMemory) -> np.ndarray:
@@ -137,18 +144,20 @@ class CudaDriver:
         return values
 
     def _call(self, function: str, *arguments: Any) -> None:
+        if self._platform == "HIP":
+            function = _IN_HIP.get(function, function)
         if error := getattr(self._library, function)(*arguments):
-            raise EnvironmentProblem(f"{function} returned CUDA error {error} for GPU {self._device}")
+            raise EnvironmentProblem(f"{function} returned {self._platform} error {error} for GPU {self._device}")
 
 
 def _main(device: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a crash is a valid result, and must not leave a core file
-    from hpctrain.comm.mpi import reduce_local, start, world
+    from hpctrain.comm.mpi import start, world
 
     prepare_mpi(detect_launcher())
     start()  # before the GPU is used, as in a job
     try:
-        round_trip(world(), reduce_local, CudaDriver(device))
+        round_trip(world(), CudaDriver(device))
     except EnvironmentProblem as problem:
         sys.exit(str(problem))
 

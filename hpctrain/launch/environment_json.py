@@ -20,6 +20,7 @@ _PACKAGES = (
     "numpy",
     "mpi4py",
     "torch",
+    "cupy",  # as built for ROCm
     "cupy-cuda12x",
     "cupy-cuda13x",
     "pydantic",

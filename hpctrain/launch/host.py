@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
 import subprocess
 from collections.abc import Sequence
@@ -13,6 +14,13 @@ from pathlib import Path
 from hpctrain.comm.communicator import Communicator
 from hpctrain.launch.cores import cores_of_node, cores_together, usable_cores
 from hpctrain.launch.environment import Launcher
+
+# Commands that list GPUs, and the names in their output. The structure of AMD's JSON differs between versions.
+_GPU_QUERIES = {
+    "nvidia-smi --query-gpu=name --format=csv,noheader": r"\S.*",
+    "amd-smi static --asic --json": r'"market_name":\s*"([^"]*)"',
+    "rocm-smi --showproductname --json": r'"Card [Ss]eries":\s*"([^"]*)"',
+}
 
 
 @dataclass(frozen=True)
@@ -24,13 +32,13 @@ class Host:
     cores: int  # number of cores that all ranks here may use together
     memory_bytes: int
     shared_memory_bytes: int  # free in /dev/shm; 0 where there is none
-    gpus: tuple[str, ...]  # names, from nvidia-smi
+    gpus: tuple[str, ...]  # names
     links: dict[str, int]  # speed of active network interfaces in Mbit/s, without loopback
     boot: str = ""  # boot id of its kernel: the same for nodes that are containers on one machine
 
 
 def look_at_host() -> Host:
-    """The node of this process. Asks nvidia-smi, which may take a second: one rank a node is enough."""
+    """The node of this process. Asks for its GPUs, which may take a second: one rank a node is enough."""
     return Host(
         name=platform.node(),
         cpu=cpu_model(),
@@ -91,16 +99,15 @@ def cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
 
 
 def gpu_names() -> tuple[str, ...]:
-    """NVIDIA GPUs, from nvidia-smi; none where it is missing or fails. Does not start a CUDA context here."""
-    program = shutil.which("nvidia-smi")
-    if program is None:
-        return ()
-    command = [program, "--query-gpu=name", "--format=csv,noheader"]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
-    except (OSError, subprocess.SubprocessError):
-        return ()
-    return tuple(line.strip() for line in done.stdout.splitlines() if line.strip())
+    """The GPUs of NVIDIA or AMD; none where their programs are missing or fail. Creates no context on a GPU."""
+    for command, pattern in _GPU_QUERIES.items():
+        try:
+            done = subprocess.run(command.split(), capture_output=True, text=True, timeout=20, check=True)
+        except (OSError, subprocess.SubprocessError):
+            continue
+        if names := re.findall(pattern, done.stdout):
+            return tuple(name.strip() for name in names)
+    return ()
 
 
 def link_speeds(root: Path = Path("/sys/class")) -> dict[str, int]:

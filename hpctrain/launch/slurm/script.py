@@ -29,6 +29,11 @@ _LAUNCHERS = {
 # --wait: without it, srun lets ranks wait forever for one that was killed.
 # Since Slurm 22.05 srun does not take over the cores that sbatch was asked for.
 _CORES_OF_SRUN = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
+_GPUS_OF_CONTAINER = '"$([ -e /dev/kfd ] && [ ! -e /dev/nvidiactl ] && echo --rocm || echo --nv)"'
+# These imply a cgroup for each task, in which NCCL and MPI cannot reach the GPUs of other ranks.
+_GPUS_PER_TASK = r"--gpus-per-task|--ntasks-per-gpu|--tres-per-task[= ]\S*gpu"
+_ANY_GPUS = rf"{_GPUS_PER_TASK}|--gpus|--gres[= ]\S*gpu|(^| )-G"
+_GPU_BINDING = r"--gpu-bind|--tres-bind|allow-task-sharing"
 # The network interface for TCP in Open MPI, libfabric (MPICH, Intel MPI) and NCCL.
 _INTERFACES = ("OMPI_MCA_btl_tcp_if_include", "FI_TCP_IFACE", "NCCL_SOCKET_IFNAME")
 _SPREAD = (
@@ -305,17 +310,23 @@ def launcher(batch: SlurmResources, site: Site) -> Iterator[str]:
     yield from _LAUNCHERS[name]
     if name != "mpirun":
         yield _CORES_OF_SRUN
+        if re.search(_GPUS_PER_TASK, given := _given_options(site)) and not re.search(_GPU_BINDING, given):
+            yield "--gpu-bind=none"
     elif batch.cores_per_rank > 1 and not any(re.match("--?(bind-to|map-by)", option) for option in options):
         yield "--bind-to none"  # a rank may use all its cores, and not just the first
     yield from map(quoted, options)  # last, so that they replace those of srun above
     yield from _container(batch, site)
 
 
+def _given_options(site: Site) -> str:
+    return " ".join([*site.options, site.launcher])
+
+
 def _container(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The parts of the command that runs a program in the job's container, if it has one."""
     if batch.container:
         yield "apptainer exec"
-        yield from ["--nv"] if batch.gpus_per_node else []
+        yield from [_GPUS_OF_CONTAINER] if batch.gpus_per_node or re.search(_ANY_GPUS, _given_options(site)) else []
         yield '--bind "$PWD"'
         yield from [f"--bind {quoted(site.scratch)}"] if site.scratch else []
         yield quoted(batch.container)

@@ -101,10 +101,8 @@ def test_staged_pieces_are_reduced_in_the_same_order_on_all_ranks(group: Group) 
 @pytest.mark.needs_mpi
 def test_a_round_trip_through_mpi(group: Group) -> None:
     """Every rank sends to itself, as a child process alone does."""
-    from hpctrain.comm.mpi import reduce_local
-
     gpu = HostAsGpu()
-    round_trip(group.comm, reduce_local, gpu)
+    round_trip(group.comm, gpu)
     sent, received = gpu.kept[-2:]
     np.testing.assert_array_equal(sent, np.arange(1, len(sent) + 1))
-    np.testing.assert_array_equal(received, 2 * sent)  # the message, and the sum with it
+    np.testing.assert_array_equal(received, sent)

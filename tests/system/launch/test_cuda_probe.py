@@ -14,7 +14,7 @@ Launch = Callable[..., Any]
 ROUND_TRIP = """
 import numpy as np
 from hpctrain.arrays.gpu import GpuMemory
-from hpctrain.comm.mpi import reduce_local, start, world
+from hpctrain.comm.mpi import start, world
 from hpctrain.launch.cuda_probe import round_trip
 from hpctrain.launch.environment import detect_launcher, prepare
 
@@ -24,7 +24,7 @@ class Nowhere:
 
 prepare(detect_launcher())
 start()
-round_trip(world(), reduce_local, Nowhere())
+round_trip(world(), Nowhere())
 print("it can")
 """
 

@@ -3,13 +3,13 @@ from __future__ import annotations
 import ctypes
 import subprocess
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
 from hpctrain.arrays.gpu import GpuMemory
-from hpctrain.doctor import __main__ as doctor
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch import cuda_probe
 from hpctrain.launch.cuda_probe import CudaDriver, prove_cuda_aware, round_trip
@@ -127,7 +127,7 @@ def test_a_machine_without_a_driver(monkeypatch: pytest.MonkeyPatch) -> None:
         raise OSError(f"{name}: cannot open shared object file")
 
     monkeypatch.setattr(ctypes, "CDLL", load)
-    with pytest.raises(EnvironmentProblem, match=r"no CUDA driver \(libcuda\.so\.1: cannot open shared object file\)"):
+    with pytest.raises(EnvironmentProblem, match=r"neither the CUDA driver \(libcuda.so.1\) nor HIP"):
         CudaDriver(0)
 
 
@@ -136,8 +136,8 @@ class Mpi:
 
     rank = 0
 
-    def __init__(self, gpu: CudaDriver, wrong_messages: float = 0, wrong_sums: float = 0) -> None:
-        self._gpu, self._wrong_messages, self._wrong_sums = gpu, wrong_messages, wrong_sums
+    def __init__(self, gpu: CudaDriver, wrong_messages: float = 0) -> None:
+        self._gpu, self._wrong_messages = gpu, wrong_messages
 
     def irecv(self, buffer: GpuMemory, source: int, tag: int = 0) -> Mpi:
         self._arriving = buffer
@@ -150,52 +150,35 @@ class Mpi:
     def wait(self) -> None:
         """Sent already."""
 
-    def reduce_local(self, other: GpuMemory, into: GpuMemory, op: Any) -> None:
-        assert op.value == "sum"
-        self._write(into, self._gpu.download(other) + self._gpu.download(into) + self._wrong_sums)
-
     def _write(self, memory: GpuMemory, values: np.ndarray) -> None:
         numbers = values.astype(np.float32)
         ctypes.memmove(memory.pointer, numbers.ctypes.data, memory.nbytes)
 
 
-@pytest.mark.parametrize(
-    ("wrong", "words"),
-    [
-        ({"wrong_messages": 1}, "a message of 16 numbers in GPU memory returned 16 wrong ones"),
-        ({"wrong_sums": 1}, "a sum of 16 numbers in GPU memory returned 16 wrong ones"),
-    ],
-)
-def test_wrong_numbers_are_no_proof(monkeypatch: pytest.MonkeyPatch, wrong: dict[str, float], words: str) -> None:
+def test_wrong_numbers_are_no_proof(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ctypes, "CDLL", lambda name: Driver(num_gpus=1))
     gpu = CudaDriver(0)
-    round_trip(Mpi(gpu), Mpi(gpu).reduce_local, gpu)
-    mpi = Mpi(gpu, **wrong)
-    with pytest.raises(EnvironmentProblem, match=words):
-        round_trip(mpi, mpi.reduce_local, gpu)
+    round_trip(Mpi(gpu), gpu)
+    with pytest.raises(EnvironmentProblem, match="a message of 16 numbers in GPU memory returned 16 wrong ones"):
+        round_trip(Mpi(gpu, wrong_messages=1), gpu)
 
 
-class Diagnostics:
-    """What the doctor looks at."""
+def test_a_gpu_of_amd_is_reached_by_hip(monkeypatch: pytest.MonkeyPatch) -> None:
+    driver = Driver(num_gpus=2)
 
-    def __init__(self, gpus: tuple[str, ...], packages: dict[str, str]) -> None:
-        self.hosts = [self]
-        self.gpus = gpus
-        self.packages = packages
+    def load(name: str) -> SimpleNamespace:
+        if name != "libamdhip64.so.6":
+            raise OSError(name)
+        return SimpleNamespace(
+            hipSetDevice=lambda device: driver.cuDeviceGet(None, device),
+            hipMalloc=driver.cuMemAlloc_v2,
+            hipMemcpyHtoD=driver.cuMemcpyHtoD_v2,
+            hipMemcpyDtoH=driver.cuMemcpyDtoH_v2,
+            hipDeviceSynchronize=driver.cuCtxSynchronize,
+        )
 
-
-@pytest.mark.parametrize(
-    ("found", "returncode", "words"),
-    [
-        (Diagnostics((), {}), 0, "not tested: no GPU here"),
-        (
-            Diagnostics(("H100",), {"cupy-cuda13x": "14"}),
-            0,
-            "staged; nccl where every rank has a GPU of its own; cuda_aware, tested",
-        ),
-        (Diagnostics(("H100",), {}), -11, "staged; no nccl without CuPy; not cuda_aware: MPI cannot read GPU memory"),
-    ],
-)
-def test_what_the_doctor_says(monkeypatch: pytest.MonkeyPatch, found: Any, returncode: int, words: str) -> None:
-    played(monkeypatch, returncode)
-    assert doctor.gpu_buffers(found).words.startswith(words)
+    monkeypatch.setattr(ctypes, "CDLL", load)
+    gpu = CudaDriver(1)
+    assert gpu.download(gpu.upload(np.arange(3, dtype=np.float32))).tolist() == [0, 1, 2]
+    with pytest.raises(EnvironmentProblem, match="hipSetDevice returned HIP error 101 for GPU 2"):
+        CudaDriver(2)

@@ -73,6 +73,22 @@ def test_gpus_are_what_nvidia_smi_says(
     assert gpu_names() == names
 
 
+@pytest.mark.parametrize(
+    ("name", "output"),
+    [
+        ("amd-smi", '[{"gpu": 0, "asic": {"market_name": "MI250X"}}, {"gpu": 1, "asic": {"market_name": "MI210"}}]'),
+        ("amd-smi", '{"gpu_data": [{"asic": {"market_name": "MI250X"}}, {"asic": {"market_name": "MI210"}}]}'),
+        ("rocm-smi", 'WARNING\n{"card0": {"Card series": "MI250X"}, "card1": {"Card Series": "MI210"}}'),
+    ],
+)
+def test_gpus_of_amd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, output: str) -> None:
+    for program, script in {"nvidia-smi": "exit 9", name: f"echo '{output}'"}.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / program).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert gpu_names() == ("MI250X", "MI210")
+
+
 def test_no_nvidia_smi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert gpu_names() == ()

@@ -71,6 +71,27 @@ def test_the_script_is_the_golden_one(name: str) -> None:
     assert render(*CASES[name]) == (GOLDEN / f"{name}.sbatch").read_text()
 
 
+@pytest.mark.parametrize(
+    ("site", "is_unbound"),
+    [
+        (Site(launcher="srun", options=["--gpus-per-task=1"]), True),
+        (Site(launcher="srun --tres-per-task=gres/gpu:1"), True),
+        (Site(launcher="srun", options=["--gpus-per-task=1", "--gpu-bind=closest"]), False),
+        (Site(launcher="srun", options=["--gpus-per-node=4"]), False),
+        (Site(options=["--gpus-per-task=1"]), False),
+    ],
+)
+def test_ranks_see_all_gpus_of_their_node_unless_the_site_binds_them(site: Site, is_unbound: bool) -> None:
+    assert ("--gpu-bind=none" in launcher(DIGITS, site)) == is_unbound
+
+
+@pytest.mark.parametrize(("devices", "flag"), [("nvidiactl", "--nv"), ("kfd", "--rocm"), ("kfd nvidiactl", "--nv")])
+def test_a_container_gets_the_gpus_that_the_node_has(tmp_path: Path, devices: str, flag: str) -> None:
+    line = " ".join(launcher(replace(DIGITS, container="a.sif"), Site(options=["--gpus=4"]))).replace("/dev/", "")
+    printed = subprocess.check_output([BASH, "-c", f"touch {devices}; echo {line}"], cwd=tmp_path, text=True)
+    assert f"apptainer exec {flag} --bind" in printed
+
+
 def test_the_script_in_the_repository_is_that_of_a_plain_slurm() -> None:
     assert render(SlurmResources(), Site()) == (ROOT / "slurm" / "train.sbatch").read_text()
 

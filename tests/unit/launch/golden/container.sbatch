@@ -53,7 +53,7 @@ if [ -e "${checkpoints[0]}" ]; then
     set -- "$@" run.resume=auto
 fi
 
-launcher=(srun --mpi=pmix --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK} apptainer exec --nv --bind "$PWD" '/images/torch 2.sif')
+launcher=(srun --mpi=pmix --wait=30 ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK} apptainer exec "$([ -e /dev/kfd ] && [ ! -e /dev/nvidiactl ] && echo --rocm || echo --nv)" --bind "$PWD" '/images/torch 2.sif')
 training=(python -m hpctrain.train "$@" run.dir="$run_dir")
 
 # summary.json records how the training ended; a launcher may return 0 after the loss of a node. A summary of an earlier
