@@ -7,20 +7,23 @@ import sys
 from collections.abc import Sequence
 from textwrap import fill
 
-from hpctrain.doctor.checks import Finding, Status, diagnose
+from hpctrain.doctor.checks import Finding, Status, diagnose, launcher
 from hpctrain.doctor.diagnostics import Diagnostics, collect_diagnostics
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.cuda_probe import prove_cuda_aware
 from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _USAGE = """\
-usage: python -m hpctrain.doctor
-       mpirun -n 8 python -m hpctrain.doctor
-       srun python -m hpctrain.doctor
+usage: python -m hpctrain.doctor [--gpu]
+       mpirun -n 8 python -m hpctrain.doctor [--gpu]
+       srun python -m hpctrain.doctor [--gpu]
 
 Checks Python, MPI with its transport and thread level, the launcher, the nodes, GPUs and Slurm for a job that is
 started in the same way, and warns of known problems.
+
+  --gpu  also sum an array in GPU memory on each path (nccl, cuda_aware, staged), compare with the sum of the hosts,
+         and show the bandwidths, the GPU of each rank, and the path that jobs use
+
 Exit codes: 0 the job will work, 2 it will not.
 """
 
@@ -31,31 +34,33 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments and set(arguments) <= {"-h", "--help"}:
         say(_USAGE, end="")
         return 0
-    if arguments:
-        say(f"hpctrain.doctor takes no arguments, and was given {' '.join(arguments)}", file=sys.stderr)
+    if set(arguments) - {"--gpu"}:
+        say(f"hpctrain.doctor takes only --gpu, and was given {' '.join(arguments)}", file=sys.stderr)
         return EnvironmentProblem.exit_code
     found = collect_diagnostics()
+    paths = gpu_paths(found) if arguments else [_untried(found)]
     if found.launcher.rank != 0:
         # Rank 0 prints for all, and its exit code becomes the launcher's; if another one failed first, the launcher
         # might end rank 0 before it has printed.
         return 0
-    findings = [*diagnose(found), gpu_buffers(found)]
+    findings = [*diagnose(found), *paths]
     say(report(findings, min(shutil.get_terminal_size().columns, 120)))
     return EnvironmentProblem.exit_code if any(entry.status is Status.PROBLEM for entry in findings) else 0
 
 
-def gpu_buffers(found: Diagnostics) -> Finding:
-    """The values of comm.device_path that work, by a test on the first GPU of this node."""
-    name = "gpu buffers"
-    if not found.hosts[0].gpus:
-        return Finding(name, Status.OK, "not tested: no GPU here")
-    has_cupy = any(package.startswith("cupy") for package in found.packages)
-    nccl = "nccl where every rank has a GPU of its own" if has_cupy else "no nccl without CuPy"
-    try:
-        prove_cuda_aware(0)
-    except EnvironmentProblem as problem:
-        return Finding(name, Status.OK, f"staged; {nccl}; not cuda_aware: {problem}")
-    return Finding(name, Status.OK, f"staged; {nccl}; cuda_aware, tested with a message")
+def gpu_paths(found: Diagnostics) -> list[Finding]:
+    """The findings of --gpu. All ranks."""
+    if launcher(found)[0] is Status.PROBLEM:
+        return [Finding("gpu paths", Status.WARNING, "not tested: the ranks cannot connect to each other")]
+    from hpctrain.doctor.gpu_paths import try_paths
+    from hpctrain.launch.world import init
+
+    return try_paths(init())
+
+
+def _untried(found: Diagnostics) -> Finding:
+    reason = "--gpu tries them" if any(host.gpus for host in found.hosts) else "no GPU here"
+    return Finding("gpu paths", Status.OK, f"not tested: {reason}")
 
 
 def report(findings: Sequence[Finding], width: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -176,7 +177,7 @@ def network(found: Diagnostics) -> tuple[Status, str]:
     return Status.OK, "; ".join(words) or "the speed of its interfaces is unknown"
 
 
-def cuda(found: Diagnostics) -> tuple[Status, str]:
+def gpus(found: Diagnostics) -> tuple[Status, str]:
     """GPUs, and whether the ranks of a node and torch fit to them."""
     with_gpus = [(host, ranks) for host, ranks in by_node(found.hosts) if host.gpus]
     if not with_gpus:
@@ -184,16 +185,37 @@ def cuda(found: Diagnostics) -> tuple[Status, str]:
     words = "; ".join(f"{host.name}: {len(host.gpus)} x {host.gpus[0]}" for host, _ in with_gpus)
     if found.packages.get("torch", "").endswith("+cpu"):
         return Status.WARNING, f"{words}, and this torch is a build for CPUs: it will not use them"
+    build, vendor = found.packages.get("torch", "").partition("+")[2], with_gpus[0][0].gpus[0]
+    if build.startswith("cu") and re.search("AMD|Instinct|Radeon", vendor):
+        return Status.WARNING, f"{words}, and this torch is a build for CUDA: install one for ROCm"
     if any(len(ranks) > len(host.gpus) for host, ranks in with_gpus):
-        return Status.WARNING, f"{words}: more ranks than GPUs on a node, which share them"
+        return Status.WARNING, (
+            f"{words}: more ranks than GPUs on a node. They share them, without NCCL, or Slurm hides those of other "
+            "ranks: see doctor --gpu"
+        )
     return Status.OK, words
+
+
+def gpu_network(found: Diagnostics) -> tuple[Status, str]:
+    """Whether NCCL or RCCL lacks the plugin for the network of this node."""
+    if not any(host.gpus for host in found.hosts):
+        return Status.OK, "not tested: no GPU here"
+    if network := found.network_without_plugin:
+        return Status.WARNING, (
+            f"NCCL and RCCL reach {network} through their libfabric plugin, which cannot be loaded, so they will use "
+            "TCP between nodes: load the site's module of aws-ofi-nccl or aws-ofi-rccl, or set NCCL_NET_PLUGIN"
+        )
+    return Status.OK, "no plugin is known to be missing; NCCL_DEBUG=INFO shows the network that NCCL or RCCL uses"
 
 
 def gpu_aware_mpi(found: Diagnostics) -> tuple[Status, str]:
     """Whether the MPI library reports support for GPU memory."""
     if not any(host.gpus for host in found.hosts):
         return Status.OK, "not tested: no GPU here"
-    said = {True: "yes", False: "no: gradients pass through host memory", None: "unknown: not reported by the library"}
+    is_cray = "cray" in f"{found.mpi.library} {found.mpi.path}".lower()
+    if is_cray and found.variables.get("MPICH_GPU_SUPPORT_ENABLED") != "1":
+        return Status.OK, "no: Cray MPICH needs MPICH_GPU_SUPPORT_ENABLED=1 and its GTL library; NCCL and RCCL do not"
+    said = {True: "yes", False: "no: NCCL and RCCL do not need it", None: "unknown: not reported by the library"}
     return Status.OK, said[found.mpi.gpu_aware]
 
 
@@ -230,7 +252,8 @@ _CHECKS: tuple[Callable[[Diagnostics], tuple[Status, str]], ...] = (
     threads,
     shared_memory,
     network,
-    cuda,
+    gpus,
+    gpu_network,
     gpu_aware_mpi,
     slurm,
     mpirun,

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from hpctrain.comm.connect import connect
 from hpctrain.doctor.mpi_probe import FoundMpi, has_fabric, probe_mpi
+from hpctrain.doctor.nccl_network import network_without_plugin
 from hpctrain.errors import SettingsError
 from hpctrain.launch.environment import (
     Launcher,
@@ -37,6 +38,7 @@ class Diagnostics:
     root_may_run: bool
     has_fabric: bool = False  # whether this node has a network adapter that is faster without TCP
     override_problem: str = ""  # what is wrong with HPCTRAIN_LAUNCHER
+    network_without_plugin: str = ""  # of NCCL, on the node of rank 0
 
     @property
     def world_size(self) -> int:
@@ -58,7 +60,11 @@ def collect_diagnostics() -> Diagnostics:
         override_problem = "".join(notes_on_override())
     except SettingsError as error:
         override_problem = str(error)
-    return Diagnostics(launcher, preparation, variables, packages, mpi, hosts, may_run, has_fabric(), override_problem)
+    is_needed = launcher.rank == 0 and hosts[0].gpus
+    network = network_without_plugin(variables.get("NCCL_NET_PLUGIN", "")) if is_needed else ""
+    return Diagnostics(
+        launcher, preparation, variables, packages, mpi, hosts, may_run, has_fabric(), override_problem, network
+    )
 
 
 def _hosts_of_all(launcher: Launcher, preparation: PreparedEnvironment) -> tuple[Host, ...]:

@@ -104,9 +104,9 @@ def _main(level: str) -> None:
     start(level=level)
     path = loaded_libmpi()
     gpu_aware = None
-    with contextlib.suppress(OSError, AttributeError):
-        # Open MPI and MPICH both provide this function in addition to the standard's.
-        gpu_aware = bool(ctypes.CDLL(path or None).MPIX_Query_cuda_support())
+    for platform in ("cuda", "rocm", "hip"):  # extensions of the standard; Open MPI says "rocm", MPICH "hip"
+        with contextlib.suppress(OSError, AttributeError):
+            gpu_aware = gpu_aware or bool(ctypes.CDLL(path or None)[f"MPIX_Query_{platform}_support"]())
     found = {"library": library(), "path": path, "gpu_aware": gpu_aware, "wheel": wheel_of(path)}
     print(_RESULT + json.dumps(found | {"thread_level": thread_level()}), flush=True)
 

@@ -37,7 +37,7 @@ MAY_IMPORT = {
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
-    "doctor": {"comm", "launch"},
+    "doctor": {"arrays", "comm", "collectives", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
     "parallel": {
         "layout",

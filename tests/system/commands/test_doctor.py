@@ -102,7 +102,7 @@ def test_copies_that_do_not_see_each_other(launch: Launch, python: dict[str, str
 def test_other_arguments_are_refused(launch: Launch, python: dict[str, str]) -> None:
     done = launch(sys.executable, "-m", "hpctrain.doctor", "--verbose", env=python)
     assert done.returncode == 2
-    assert "takes no arguments" in done.stderr
+    assert "takes only --gpu" in done.stderr
 
 
 def test_the_commands(launch: Launch, python: dict[str, str]) -> None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from hpctrain.doctor.__main__ import report
 from hpctrain.doctor.checks import Finding, Status, diagnose
 from hpctrain.doctor.diagnostics import Diagnostics
 from hpctrain.doctor.mpi_probe import FoundMpi
+from hpctrain.doctor.nccl_network import network_without_plugin
 from hpctrain.launch.environment import Launcher, PreparedEnvironment
 from hpctrain.launch.host import Host
 
@@ -99,15 +101,15 @@ CHOSEN = PreparedEnvironment(4, threads_chosen=True)
             "the speed of its interfaces is unknown",
         ),
         (launched(2, (replace(NODE, links={"eth0": 10}),) * 2), "network", Status.OK, "not used"),
-        (replace(ALONE, hosts=(replace(NODE, gpus=GPUS),)), "cuda", Status.OK, "node1: 2 x NVIDIA H100"),
-        (launched(3, (replace(NODE, gpus=GPUS),) * 3), "cuda", Status.WARNING, "more ranks than GPUs on a node"),
+        (replace(ALONE, hosts=(replace(NODE, gpus=GPUS),)), "gpus", Status.OK, "node1: 2 x NVIDIA H100"),
+        (launched(3, (replace(NODE, gpus=GPUS),) * 3), "gpus", Status.WARNING, "more ranks than GPUs on a node"),
         (
             replace(ALONE, hosts=(replace(NODE, gpus=GPUS),), packages={**ALONE.packages, "torch": "2.13.0+cpu"}),
-            "cuda",
+            "gpus",
             Status.WARNING,
             "this torch is a build for CPUs",
         ),
-        (replace(ALONE, hosts=(replace(NODE, gpus=GPUS),)), "gpu aware mpi", Status.OK, "no: gradients pass"),
+        (replace(ALONE, hosts=(replace(NODE, gpus=GPUS),)), "gpu aware mpi", Status.OK, "no: NCCL and RCCL"),
         (
             replace(ALONE, hosts=(replace(NODE, gpus=GPUS),), mpi=FoundMpi("MPICH 5.0.2")),
             "gpu aware mpi",
@@ -150,3 +152,20 @@ def test_the_report_is_aligned_and_ends_with_a_verdict() -> None:
     assert max(map(len, lines)) <= 80
     assert lines[-1] == "something here will not work, 1 warning, 1 problem"
     assert report(findings[:1], 80).endswith("\n\nready")
+
+
+def test_advice_on_a_cray_with_gpus_of_amd() -> None:
+    hosts, cray = (replace(NODE, gpus=("AMD Instinct MI250X",)),), FoundMpi("MPICH 8.1", "/opt/cray/libmpi.so", True)
+    found = replace(ALONE, hosts=hosts, mpi=cray, packages={**ALONE.packages, "torch": "2.13.0+cu130"})
+    assert finding(found, "gpus").words.endswith("install one for ROCm")
+    assert "needs MPICH_GPU_SUPPORT_ENABLED=1" in finding(found, "gpu aware mpi").words
+    assert finding(replace(found, variables={"MPICH_GPU_SUPPORT_ENABLED": "1"}), "gpu aware mpi").words == "yes"
+    assert finding(found, "gpu network").status is Status.OK
+    assert "aws-ofi-rccl" in finding(replace(found, network_without_plugin="Slingshot"), "gpu network").words
+
+
+def test_slingshot_needs_a_plugin_that_can_be_loaded(tmp_path: Path) -> None:
+    assert network_without_plugin("absent", tmp_path) == ""
+    (tmp_path / "cxi" / "cxi0").mkdir(parents=True)
+    assert network_without_plugin("absent", tmp_path) == "Slingshot"
+    assert network_without_plugin("libm.so.6", tmp_path) == ""
