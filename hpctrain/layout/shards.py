@@ -70,6 +70,13 @@ def boxes(shape: Sequence[int], start: int, stop: int) -> Iterator[Slices]:
     yield from boxes(shape, rows * row, stop)
 
 
+def boxes_in_order(shape: Sequence[int], order: Sequence[int], start: int, stop: int) -> Iterator[Slices]:
+    """The same for an array whose dims lie in memory in this `order`, the outermost first; (): C order."""
+    order = order or range(len(shape))
+    for box in boxes([shape[dim] for dim in order], start, stop):
+        yield tuple(box[order.index(dim)] for dim in range(len(shape)))
+
+
 def overlap(one: Slices, other: Slices) -> Slices | None:
     """The intersection of two boxes of the same array; None if it is empty."""
     common = tuple(slice(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(one, other, strict=True))

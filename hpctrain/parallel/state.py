@@ -21,11 +21,12 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.arrays.library import OnHost, on_host
+from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError, CommunicationError
 from hpctrain.layout.parts import Part, Parts, held_shape, num_holders, places
-from hpctrain.layout.shards import Shard, Slices, boxes, whole
+from hpctrain.layout.shards import Shard, Slices, boxes_in_order, whole
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,10 +36,11 @@ class Segment:
     Attributes:
         name: of the array.
         global_shape: of the whole array.
-        start: position of the first element in the array, flattened in C order.
+        start: position of the first element in the array, flattened in `order`.
         values: the elements in that order, an array of any library and shape, not copied.
         parts: if ranks of the tensor axis divide the array, this rank's part of each dim; `start` then refers to this
             part. Otherwise empty.
+        order: of the dims in memory, the outermost first, such as (0, 2, 3, 1) for channels_last; (): C order.
     """
 
     name: str
@@ -46,24 +48,32 @@ class Segment:
     start: int
     values: Any
     parts: Parts = ()
+    order: tuple[int, ...] = ()
 
     @property
-    def place(self) -> tuple[str, int, int, Parts]:
+    def place(self) -> tuple[str, int, int, Parts, tuple[int, ...]]:
         """Name, first element and number of elements, and their unit."""
-        return self.name, self.start, prod(self.values.shape), self.parts
+        return self.name, self.start, prod(self.values.shape), self.parts, self.order
 
     def boxes(self) -> Iterator[tuple[Slices, OnHost]]:
         """The same elements as boxes of the whole array, each with its values, in its shape. Copies nothing."""
         parts = self.parts or tuple(map(Part.whole, self.global_shape))
-        shape, flat, offset = held_shape(parts), self.values.reshape(-1), 0
-        for box in boxes(shape, self.start, self.start + len(flat)) if prod(shape) else [whole(shape)]:
-            lengths = [cut.stop - cut.start for cut in box]
-            values = flat[offset : offset + prod(lengths)].reshape(lengths)
-            offset += prod(lengths)
-            if not prod(lengths):
+        for box, values in self._held_boxes(held_shape(parts)):
+            if not prod(values.shape):
                 yield box, OnHost(values)
             for there, here in places(parts, box):
                 yield there, OnHost(values[*here, ...])
+
+    def _held_boxes(self, shape: tuple[int, ...]) -> Iterator[tuple[Slices, Any]]:
+        if not prod(shape) or (tuple(self.values.shape) == shape and not self.order):  # with any strides
+            yield whole(shape), self.values.reshape(shape)
+            return
+        flat, offset = self.values.reshape(-1), 0
+        for box in boxes_in_order(shape, self.order, self.start, self.start + len(flat)):
+            lengths = [box[dim].stop - box[dim].start for dim in self.order or range(len(shape))]
+            values = flat[offset : offset + prod(lengths)].reshape(lengths)
+            offset += prod(lengths)
+            yield box, transposed(values, np.argsort(self.order).tolist()) if self.order else values
 
     @property
     def kind(self) -> str:
@@ -119,10 +129,11 @@ def segments_of(name: str, global_shape: tuple[int, ...], elements: Sequence[sli
         offset += its.stop - its.start
 
 
-def read_elements(source: StateSource, name: str, elements: Sequence[slice]) -> np.ndarray:
-    """These elements of a flattened array, concatenated: a new 1-D array."""
+def read_elements(source: StateSource, name: str, elements: Sequence[slice], order: Sequence[int] = ()) -> np.ndarray:
+    """These elements of an array that is flattened in `order` (see `Segment`), concatenated: a new 1-D array."""
     shape = source.arrays[name].shape
-    parts = [source.read(name, box).reshape(-1) for its in elements for box in boxes(shape, its.start, its.stop)]
+    boxes = [box for cut in elements for box in boxes_in_order(shape, order, cut.start, cut.stop)]
+    parts = [source.read(name, box).transpose(order or range(len(shape))).reshape(-1) for box in boxes]
     if len(parts) == 1:
         return parts[0]
     return np.concatenate(parts) if parts else np.empty(0, source.arrays[name].dtype)
@@ -244,7 +255,8 @@ def sha256(comm: Communicator, segments: Sequence[Segment]) -> str:
         first = min(digests)
         if different := [rank for rank, digest in digests.items() if digest != digests[first]]:
             raise CommunicationError(f"ranks ended with different weights: {different[:10]} differ from rank {first}")
-    if len(mine) == 1 and all(its == mine for its in gathered):  # each rank has all of them
+    is_everywhere = len(mine) == 1 and all(other == mine for other in gathered)
+    if is_everywhere and not any(segment.order for segment in segments):
         return next(iter(mine.values()))
     whole_arrays = hashlib.sha256()
     for name, array in full_state(comm, segments):

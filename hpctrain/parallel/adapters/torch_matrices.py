@@ -39,7 +39,7 @@ def connect_matrices(
         in_buckets[name] = MatrixPlace(shape, place.start, len(weights), weights.element_size())
     if not found:
         return
-    like = next(iter(wanted)).detach()
+    like = buckets[places[min(found.values())].bucket].weights.new_empty(0)
     like = like.float() if like.itemsize == 2 else like  # the optimizer updates master weights with more bits
     optimizer.over_matrices = TorchMatrices(
         WholeMatrices(plan, in_buckets, like),

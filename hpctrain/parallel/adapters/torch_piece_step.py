@@ -56,6 +56,13 @@ def find_state(source: StateSource, names: Sequence[str]) -> Found:
     return found
 
 
+def state_segment(
+    name: str, shape: tuple[int, ...], start: int, values: torch.Tensor, place: ParameterPlace
+) -> Segment:
+    """A result of `OptimizerStep.state` for the parameter at `place`."""
+    return Segment(name, shape, start, values, order=() if values.shape == shape else place.order)
+
+
 class OptimizerStep(Protocol):
     """Connects the parameters of the model with those that the optimizer updates."""
 
@@ -76,7 +83,7 @@ class OptimizerStep(Protocol):
     def state(self) -> Iterator[StateSlice]:
         """The part of the state that is on this rank. All ranks.
 
-        The elements are in C order, in a tensor of any shape, with the dtype that the optimizer uses.
+        Each tensor has the dtype that the optimizer uses. It is whole, or 1-D with elements in the order of the bucket.
         """
 
     def load(self, source: StateSource, found: Found) -> None:
@@ -120,7 +127,6 @@ class PieceStep:
         self._memory = memory
         self._group, self._hides = group, hides
         self.is_sharded = group is not None
-        self._shapes = [tuple(place.parameter.shape) for place in places]  # in `consensus` they may be whole ones
         self._index: dict[torch.Tensor, int] = {place.parameter: index for index, place in enumerate(places)}
         self.pieces = pieces
         self._piece_state: defaultdict[torch.Tensor, dict[str, Any]] = defaultdict(dict)
@@ -203,7 +209,7 @@ class PieceStep:
         if self._group is not None and any(self._group.comm.gather_objects(self.is_foreign())):
             self.take_over()
         for index, kind in sorted(self._kept):
-            pieces, shape = self.pieces[index], self._shapes[index]
+            pieces, shape = self.pieces[index], self._places[index].shape
             value = self._piece_state[pieces[0].weights][kind]
             if kind in NUMBERS:
                 if pieces[0].elements[0].start == 0:
@@ -220,8 +226,8 @@ class PieceStep:
         options = options_of(self._optimizer)
 
         def read(index: int, kind: str, piece: ParameterPiece) -> torch.Tensor:
-            name = found[index, kind]
-            array = source.read(name) if kind in NUMBERS else read_elements(source, name, piece.elements)
+            name, order = found[index, kind], self._places[index].order
+            array = source.read(name) if kind in NUMBERS else read_elements(source, name, piece.elements, order)
             return from_host(array, likes[index, kind])
 
         likes = {
@@ -251,7 +257,8 @@ class PieceStep:
         are on.
         """
         has_gradient = tuple(map(self._has_gradient, group["params"]))
-        return has_gradient, tuple(bool(value) for name, value in sorted(group.items()) if name != "params")
+        options = (value for name, value in sorted(group.items()) if name != "params")
+        return has_gradient, tuple(getattr(value, "is_cuda", False) or bool(value) for value in options)  # no wait
 
     def _keep_new(self, raised: bool) -> bool:
         """Move state that the last step created to its permanent memory. All ranks that see that memory.
@@ -285,13 +292,16 @@ class PieceStep:
     def take_over(self) -> None:
         """Continue with the state in the optimizer. All ranks that see its memory, or have it together."""
         found: dict[Name, torch.Tensor] = {}
+        likes: dict[Name, torch.Tensor] = {}
         for parameter, values in self._optimizer.state.items():
             if (index := self._index.get(parameter)) is not None:
-                # a loaded state has the dtype of the model's weights
-                own = self._parts[self._places[index].bucket].weights
-                on_cpu = own.device.type == "cpu"  # also if the model is not on the CPU: a server's
-                for kind, its in visible(values).items():
-                    found[index, kind] = its.to(own) if kind not in NUMBERS else its.cpu() if on_cpu else its
+                place = self._places[index]
+                own = self._parts[place.bucket].weights  # a server's may be on the CPU, although the model is not
+                for kind, value in visible(values).items():
+                    if kind in NUMBERS:
+                        found[index, kind] = likes[index, kind] = value.cpu() if own.is_cpu else value
+                    else:  # only this rank's pieces go to the device, and get the dtype of the update
+                        found[index, kind], likes[index, kind] = place.flattened(value), own
         unchanged = {self._index[p] for p, hidden in self._hidden.items() if self._optimizer.state.get(p) is hidden}
         names = sorted(found), sorted(unchanged)
         gathered = self._group.comm.gather_objects(names) if self._group else self._memory.gather(names)
@@ -304,7 +314,7 @@ class PieceStep:
             return found[index, kind] if kind in NUMBERS else piece.of(found[index, kind])
 
         self._forget(unchanged)
-        self._lay(found, shown)
+        self._lay(likes, shown)
         if found or unchanged:
             self._show_hidden()
 
@@ -338,7 +348,7 @@ class PieceStep:
             self._kept.add((index, kind))
             flat, offset = self._room(index, kind, like)
             if self._memory.is_whole:
-                view = flat[index] if is_number else flat[place.start : place.stop].view(self._shapes[index])
+                view = flat[index] if is_number else place.view(flat)
                 self._optimizer.state[place.parameter][kind] = self._shown[index, kind] = in_own_storage(view)
             for piece in pieces:
                 value = value_of(index, kind, piece)
@@ -369,7 +379,10 @@ class PieceStep:
         assert self._group is not None
         with plain():
             slices = [*self.state()]
-        segments = [Segment(f"{index}/{kind}", shape, start, values) for (index, kind), shape, start, values in slices]
+        segments = [
+            state_segment(f"{index}/{kind}", shape, start, values, self._places[index])
+            for (index, kind), shape, start, values in slices
+        ]
         self._hide_state()
         for name, array in WholeState(self._group, segments).values.items():
             number, kind = name.split("/", 1)

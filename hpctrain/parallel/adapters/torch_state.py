@@ -18,7 +18,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     persistent_tensors,
     take_over_changes,
 )
-from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state
+from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state, state_segment
 from hpctrain.parallel.state import GivenState, Segment, StateSource, check_model, read_elements
 from hpctrain.parallel.trainable import Bucket
 
@@ -75,11 +75,12 @@ class TorchState:
             held = part if part.is_apart else OwnedPart(self._buckets[place.bucket].weights, 0)
             elements = held.within(place)
             if elements.start < elements.stop or not tensor.numel():
-                yield Segment(f"model/{name}", tuple(tensor.shape), elements.start - place.start, held.of(elements))
+                start = elements.start - place.start
+                yield Segment(f"model/{name}", tuple(tensor.shape), start, held.of(elements), order=place.order)
 
     def _of_step(self, step: OptimizerStep) -> Iterator[Segment]:
         for (index, kind), shape, start, state in step.state():
-            yield Segment(f"optimizer/{self._names[index]}/{kind}", shape, start, state)
+            yield state_segment(f"optimizer/{self._names[index]}/{kind}", shape, start, state, self._places[index])
 
     def named_tensors(self) -> list[tuple[str, torch.Tensor]]:
         """Parameters and persistent buffers, each with its first name."""
@@ -110,7 +111,7 @@ class TorchState:
         if part.within(place) != elements or not self._has_all_weights or not self._parts_are_whole:
             return None
         if tensor not in self._masters:
-            self._masters[tensor] = in_own_storage(part.of(elements).view(tensor.shape))
+            self._masters[tensor] = in_own_storage(place.shaped(part.of(elements)))
         take_over_changes(self._masters[tensor], tensor.detach())
         return self._masters[tensor]
 
@@ -124,7 +125,7 @@ class TorchState:
         if place := self._place_of.get(tensor):
             part = self._parts[place.bucket]
             own = part.within(place)
-            part.of(own).copy_(values.reshape(-1)[own.start - place.start : own.stop - place.start])
+            part.of(own).copy_(place.flattened(values)[own.start - place.start : own.stop - place.start])
         elif (master := self._own(tensor)) is not tensor:
             master.copy_(values)
 
@@ -153,7 +154,8 @@ class TorchState:
             part = OwnedPart(weights, 0) if self._has_all_weights else self._parts[place.bucket]
             elements = part.within(place)
             if elements.start < elements.stop or not parameter.numel():
-                yield Segment(name, shape, elements.start - place.start, _bits(part.of(elements).to(weights.dtype)))
+                values = _bits(part.of(elements).to(weights.dtype))
+                yield Segment(name, shape, elements.start - place.start, values, order=place.order)
 
     @torch.no_grad()
     def load(self, source: StateSource) -> None:
@@ -191,11 +193,11 @@ class TorchState:
         own = part.within(place)
         first, last = own.start - place.start, own.stop - place.start
         if self._has_all_weights:
-            values = from_host(source.read(name).reshape(-1), part.weights)
+            values = place.flattened(from_host(source.read(name), part.weights))
             self._buckets[place.bucket].weights[place.start : place.stop] = values
             values = values[first:last]
         else:
-            values = from_host(read_elements(source, name, [slice(first, last)]), part.weights)
+            values = from_host(read_elements(source, name, [slice(first, last)], place.order), part.weights)
         if part.is_apart:
             part.of(own).copy_(values)
 

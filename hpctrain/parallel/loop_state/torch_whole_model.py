@@ -15,7 +15,7 @@ from hpctrain.arrays.library import OnHost, library_of
 from hpctrain.arrays.parts import take_part
 from hpctrain.layout.parts import Parts, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import visible
-from hpctrain.parallel.adapters.torch_parameters import options_of, persistent_tensors
+from hpctrain.parallel.adapters.torch_parameters import NUMBERS, options_of, persistent_tensors
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.state import GivenState, Segment, arrays_in_turn
@@ -179,7 +179,7 @@ def add_state(optimizer: torch.optim.Optimizer, state: OptimizerState, *, copy: 
         counts_on_device = options[key].get("fused") or options[key].get("capturable")
         for kind, value in values.items():
             device = key.device if kind != "step" or counts_on_device else "cpu"
-            optimizer.state[key][kind] = copied(value, device) if copy or kind == "step" else value
+            optimizer.state[key][kind] = copied(value, device) if copy or kind in NUMBERS else value
 
 
 def copied(value: Any, device: torch.device | str) -> Any:

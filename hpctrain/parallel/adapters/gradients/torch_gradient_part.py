@@ -52,7 +52,7 @@ _REDUCTIONS: Mapping[str, tuple[float, Function]] = {
     "all": (1.0, torch.amin),
 }
 _OF_MEMORY = frozenset({"data_ptr", "dtype", "is_contiguous", "stride", "untyped_storage"})
-_BITS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.int64}
+_BITS = {1: torch.int8, 2: torch.int8, 4: torch.int32, 8: torch.int64, 16: torch.int64}  # NCCL has no int16
 
 
 @dataclass(frozen=True, eq=False)
@@ -68,6 +68,7 @@ class GradientLayout:
         elements: of that part, flattened, which this rank updates; empty if another stage has the parameter.
         bucket, start: their position in this rank's means.
         is_counted: whether sums include them here, and not on another rank that has the same.
+        order: in which its dims are flattened; see `ParameterPlace`.
     """
 
     name: str
@@ -80,6 +81,11 @@ class GradientLayout:
     bucket: int
     start: int
     is_counted: bool
+    order: tuple[int, ...]
+
+    def in_order(self, held: torch.Tensor) -> torch.Tensor:
+        """A view of this rank's part, with its dims in `order`."""
+        return held.permute(self.order) if self.order else held
 
     def in_means(self, means: Sequence[torch.Tensor]) -> torch.Tensor:
         """This rank's piece, in place: 1-D."""
@@ -88,14 +94,16 @@ class GradientLayout:
 
     def piece_of(self, whole: torch.Tensor) -> torch.Tensor:
         """This rank's piece of a tensor with the elements of the whole parameter: 1-D."""
-        held: torch.Tensor = take_part(whole.reshape(self.shape), self.parts) if self.parts else whole
-        return held.reshape(-1)[self.elements]
+        whole = whole.reshape(self.shape)
+        return self.in_order(take_part(whole, self.parts) if self.parts else whole).reshape(-1)[self.elements]
 
     def gather(self, piece: torch.Tensor, ranks: Group) -> torch.Tensor:
         """The whole tensor; its bits are summed as integers, so the result is exact. All ranks."""
         whole = piece.new_zeros(held_shape(self.parts) if self.parts else self.shape)
         if self.is_counted:
-            whole.view(-1)[self.elements] = piece
+            stored = self.in_order(whole).contiguous()
+            stored.view(-1)[self.elements] = piece
+            self.in_order(whole).copy_(stored)  # nothing to do in C order
         whole = among_zeros(whole, self.parts) if self.parts else whole
         ranks.all_reduce(whole.view(-1).view(_BITS[whole.itemsize]))
         return whole
@@ -227,6 +235,10 @@ class GradientPart(TensorPart):
             is_reduction = (name in _NORMS or name in _REDUCTIONS) and len(parts) == len(operands)
             if is_reduction and (result := _reduce(name, func, args, kwargs)) is not None:
                 return result
+            if _changes_all_alike(name, args, kwargs):
+                if pieces := [piece for part in parts if len(piece := part.source.piece)]:
+                    func(pieces, *args[1:])
+                return args[0]
             is_elementwise = name.strip("_") in _OF_EACH_ELEMENT or name in _CONVERTING
             if is_elementwise and self._are_aligned(name, func, args, kwargs, operands):
                 return self._of_each_element(name, func, args, kwargs)
@@ -299,10 +311,14 @@ class GradientPart(TensorPart):
     def _unscale(self, func: Function, gradients: Sequence[Any], found: torch.Tensor, factor: torch.Tensor) -> None:
         """For GradScaler: an overflow on any rank is found on all."""
         ranks = _alive(self.source.ranks).meet("unscales gradients")
+        by_dtype: dict[torch.dtype, list[torch.Tensor]] = {}
         for gradient in gradients:
             source = gradient.source if isinstance(gradient, GradientPart) else None
             values = gradient if source is None else source.piece if source.whole is None else source.whole
-            func([values], found, factor)
+            if values.numel():
+                by_dtype.setdefault(values.dtype, []).append(values)
+        for tensors in by_dtype.values():
+            func(tensors, found, factor)
         ranks.all_reduce(found, "max")
 
 
@@ -319,6 +335,14 @@ def _alive(ranks: weakref.ref[GradientRanks]) -> GradientRanks:
 
 def _is_in_place(name: str) -> bool:
     return name.endswith("_") and not name.endswith("__")
+
+
+def _changes_all_alike(name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """Whether it changes each element of a list of gradients by single numbers, as clipping does."""
+    if kwargs or not (name.startswith("_foreach_") and _is_in_place(name) and _method_of(name, args)):
+        return False
+    are_numbers = all(type(number) in (int, float, torch.Tensor) for number in args[1:])
+    return are_numbers and all(isinstance(gradient, GradientPart) for gradient in args[0])
 
 
 def _expands(shape: torch.Size, whole: torch.Size) -> bool:
@@ -347,23 +371,21 @@ def _reduce(name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[st
     if others or options:
         return None
     pieces = [part.source.piece if part.source.layout.is_counted else part.source.piece[:0] for part in parts]
+    zeros = {kind: pieces[0].new_zeros(1, dtype=kind) for kind in {piece.dtype for piece in pieces}}
+    filled, asked = [piece if len(piece) else zeros[piece.dtype] for piece in pieces], {"dtype": dtype} if dtype else {}
     combine: Function
     if name in _NORMS:
-        nothing, combine = 0.0, partial(torch.linalg.vector_norm, ord=order)
-        own = [
-            torch.linalg.vector_norm(piece if len(piece) else piece.new_zeros(1), order, dtype=dtype)
-            for piece in pieces
-        ]
+        combine, own = partial(torch.linalg.vector_norm, ord=order), torch._foreach_norm(filled, order, **asked)
+        numbers = torch.stack(own).double()
     else:
         (piece,), (nothing, combine) = pieces, _REDUCTIONS[name]
-        of_piece, asked = torch.sum if name == "mean" else func, {"dtype": dtype} if dtype else {}
-        own = [of_piece(piece if len(piece) else piece.new_zeros(1), **asked)]
-    numbers = torch.stack([number.double() for number in own]).cpu()
-    numbers[[not len(piece) for piece in pieces]] = nothing
+        own = ((torch.sum if name == "mean" else func)(filled[0], **asked),)
+        numbers = own[0].double()[None] if len(piece) else piece.new_full((1,), nothing, dtype=torch.float64)
     totals = combine(_meet(name, parts).all_gather(numbers[None]), dim=0)
     if name == "mean":
         totals /= prod(parts[0]._shape)
-    results = [total.to(like) for total, like in zip(totals, own, strict=True)]
+    rounded = {kind: totals.to(kind) for kind in {number.dtype for number in own}}
+    results = [rounded[number.dtype][index] for index, number in enumerate(own)]
     return tuple(results) if name == "_foreach_norm" else results[0]
 
 

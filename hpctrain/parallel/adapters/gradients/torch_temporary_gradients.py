@@ -36,7 +36,7 @@ class GradientsThroughBuffers:
             return
         if place.bucket not in self._open:
             self._open[place.bucket] = self._buffers.open(place.bucket, gradient)
-        gradient_buffer = self._open[place.bucket][place.start : place.stop].view(parameter.shape)
+        gradient_buffer = place.view(self._open[place.bucket])
         # also adds to an earlier part of the gradient
         gradient_buffer.add_(gradient.to_dense() if gradient.is_sparse else gradient)
         parameter.grad = None
@@ -104,7 +104,7 @@ class GradientsOfStep(GradientsThroughBuffers):
         self._here.add(parameter)
         is_narrow = gradient.itemsize == 2
         like = gradient.new_empty(0, dtype=torch.float32) if is_narrow else gradient
-        view = self._buffers.open(place.bucket, like)[place.start : place.stop].view(parameter.shape)
+        view = place.view(self._buffers.open(place.bucket, like))
         dense = gradient.to_dense() if gradient.is_sparse else gradient
         if is_narrow:
             view += dense

@@ -282,7 +282,8 @@ class TypedGradients:
                 piece = layout.no_elements
             else:
                 with plain():
-                    held = gradient.detach().to_dense().reshape(-1).to(layout.no_elements.dtype, copy=True)
+                    held = layout.in_order(gradient.detach().to_dense()).reshape(-1)
+                    held = held.to(layout.no_elements.dtype, copy=True)
                 # Replicas may have computed it from their own samples.
                 piece = (self._plan.axes["data"].all_reduce(held, Op.MEAN) if self._has_replicas else held)[
                     layout.elements
@@ -482,13 +483,14 @@ def _entries_of(
     for number, (shape, dtype, stored) in sorted(kinds.items()):
         name, parameter = named[number]
         split: Parts = ()
+        order: tuple[int, ...] = ()
         elements, bucket, start, is_counted = slice(0, 0), 0, 0, False
         if parameter in places:
             own_name, place = places[parameter]
             part = parts[place.bucket]
             within, split = part.within(place), plan.parts.get(own_name, ())
             elements = slice(within.start - place.start, within.stop - place.start)
-            bucket, start = place.bucket, within.start - part.start
+            bucket, start, order = place.bucket, within.start - part.start, place.order
             is_counted = is_first[bucket] and own_name not in counted_elsewhere
         elif parameter.dtype != dtype:  # clip_grad_norm_() groups gradients by their dtypes, which all ranks must share
             parameter.grad_dtype = None
@@ -496,6 +498,6 @@ def _entries_of(
         shown = stored if dtype == torch.float16 else dtype  # GradScaler does not unscale float16
         no_elements = torch.empty(0, dtype=stored, device=parameter.device)
         layout = GradientLayout(
-            name, torch.Size(shape), shown, blank, no_elements, split, elements, bucket, start, is_counted
+            name, torch.Size(shape), shown, blank, no_elements, split, elements, bucket, start, is_counted, order
         )
         yield _Entry(parameter, layout, is_here=parameter in places)

@@ -100,7 +100,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         place = self._places[index]
         if self._is_ordinary:  # asked by a view that is older than `unwatch`
             with plain():
-                return place.parameter.detach().view(-1)
+                return place.flattened(place.parameter.detach())
         for number in self._needed[index]:
             if number not in self._whole or self._is_outdated(number):
                 self._fetch(number, index)
@@ -252,7 +252,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         with ExitStack() as stack:
             for place, switch in zip(self._places, self._parameters, strict=True):
                 with torch.inference_mode(False):
-                    values = in_own_storage(whole[place.bucket][place.start : place.stop].view(switch.shape))
+                    values = in_own_storage(place.view(whole[place.bucket]))
                 stack.enter_context(switch.ordinary(values))
             self._is_ordinary = True
             try:
@@ -261,13 +261,14 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 self._is_ordinary = False
                 with plain():
                     for place in self._places:
-                        self._take_over(place, place.parameter.detach().reshape(-1))
+                        self._take_over(place, place.flattened(place.parameter.detach()))
 
     def unwatch(self) -> None:
         """Makes the parameters ordinary tensors."""
         self.release()
         for place, parameter in zip(self._places, self._parameters, strict=True):
-            parameter.unshard(self._weights[place.bucket].new_empty(parameter.shape))
+            elements = self._weights[place.bucket].new_empty(place.stop - place.start)
+            parameter.unshard(place.shaped(elements))
         self._parameters, self._own, self._is_ordinary = [], [], True
 
 

@@ -29,7 +29,7 @@ class ParameterSwitch:
         """Makes it sharded, with the values that `source` has for `index`; its memory is not used any more."""
         self._parameter, self._source = parameter, source
         sharded = sharded_like(parameter, ShardedWeight(source, index, name))
-        self.shape, self._attributes = sharded.shape, [*vars(sharded)]
+        self._attributes = [*vars(sharded)]
         self._shard(sharded)
 
     @contextmanager

@@ -46,7 +46,7 @@ class WeightSource(Protocol):
     """Has the values of parameters, by their numbers."""
 
     def read(self, index: int) -> torch.Tensor:
-        """All elements of a parameter: 1-D. All ranks."""
+        """All elements of a parameter: 1-D, in the order of memory. All ranks."""
 
     def write(self, index: int, values: torch.Tensor) -> None:
         """Keep the changes that were made to these results of `read`. All ranks."""
@@ -60,7 +60,7 @@ class WholeWeight:
 
     def read(self, index: int) -> torch.Tensor:
         """That memory."""
-        return self._values.view(-1)
+        return self._values.as_strided((self._values.numel(),), (1,))
 
     def write(self, index: int, values: torch.Tensor) -> None:
         """Does nothing: the changes are there."""
@@ -394,7 +394,10 @@ def _refuse(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
 
 
 _LIBRARY = torch.library.Library("hpctrain", "FRAGMENT")  # type: ignore[no-untyped-call]
-_LIBRARY.define("gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor")  # type: ignore[no-untyped-call]
+_LIBRARY.define(  # type: ignore[no-untyped-call]
+    "gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor",
+    tags=(torch.Tag.cudagraph_unsafe,),  # a replay would not gather
+)
 
 
 def _gather(key: torch.Tensor, *_: Any) -> torch.Tensor:
@@ -409,7 +412,7 @@ torch.library.register_fake(
 
 
 def sharded_like(parameter: torch.Tensor, weight: ShardedWeight) -> ShardedTensor:
-    """A sharded tensor for all elements of this contiguous parameter."""
+    """A sharded tensor for all elements of this parameter, which has no gaps in memory."""
     _keep_compiler_out()
     watch_assignments(ShardedTensor, lambda tensor: f'the weights "{_name(tensor)}"')
     with plain():
