@@ -26,6 +26,12 @@ from hpctrain.parallel.data.gradient_sync.all_reduce import (
     DeviceAllReduce,
 )
 from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
+from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import (
+    AgreedReduceScatter,
+    DeviceBackwardReduceScatter,
+    DeviceReduceScatter,
+    DeviceStepReduceScatter,
+)
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
 from hpctrain.parallel.data.gradient_sync.node_shared import (
     CompressedNodeSharedGradients,
@@ -162,7 +168,10 @@ def _sharded(inputs: StrategyInputs) -> Components:
         raise SettingsError(f"parallel.shard={settings.shard}: {obstacle}")
     shards: DisjointPartition = Shards(group.rank, group.size)
     if settings.compression != "none":
-        return Components(shards, CompressedShards(group, settings, inputs.seed), GatheredWeights(group, shards))
+        compressed = CompressedShards(group, settings, inputs.seed)
+        return Components(shards, compressed, GatheredWeights(group, shards, inputs.transport))
+    if inputs.transport:
+        return _sharded_on_device(inputs, shards, inputs.transport)
     shares_memory = not _why_not_shared(inputs)
     in_backward = StepReduceScatter if inputs.in_stages else BackwardReduceScatter
     if shares_memory and group.num_nodes == 1:
@@ -182,14 +191,32 @@ def _sharded(inputs: StrategyInputs) -> Components:
     return Components(shards, kind(group, shards), weights)
 
 
-def _sharded_weights(inputs: StrategyInputs, shards: DisjointPartition) -> WeightSync:
+def _sharded_on_device(inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport) -> Components:
+    group, shard = inputs.group, inputs.settings.shard
+    if shard == "parameters" and is_torch(inputs.model) and not inputs.in_stages:
+        from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsOnDemand
+
+        agreed = AgreedReduceScatter(group, shards, transport)
+        return Components(shards, agreed, TorchWeightsOnDemand(group, shards, transport, agreed.largest))
+    # Ranks start gradients without comparing, so weights go by the group's transport, on which every call is compared.
+    compared = group.transport(inputs.like)
+    is_whole = shard != "parameters"
+    weights = GatheredWeights(group, shards, compared) if is_whole else _sharded_weights(inputs, shards, compared)
+    in_backward = DeviceStepReduceScatter if inputs.in_stages else DeviceBackwardReduceScatter
+    kind = DeviceReduceScatter if shard == "optimizer" else in_backward
+    return Components(shards, kind(group, shards, transport), weights)
+
+
+def _sharded_weights(
+    inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport | None = None
+) -> WeightSync:
     if not is_torch(inputs.model):
         from hpctrain.parallel.data.weight_sync.nn_fully_sharded import NnWeightsForStep
 
-        return NnWeightsForStep(inputs.group, shards)
+        return NnWeightsForStep(inputs.group, shards, transport)
     from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsForStep, TorchWeightsOnDemand
 
-    return (TorchWeightsForStep if inputs.in_stages else TorchWeightsOnDemand)(inputs.group, shards)
+    return (TorchWeightsForStep if inputs.in_stages else TorchWeightsOnDemand)(inputs.group, shards, transport)
 
 
 def _reproducible(inputs: StrategyInputs) -> Components:

@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import host_buffer, library_of, stream_of
-from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.reduce_scatter import reduce_scatter, reduce_scatter_steps
 from hpctrain.comm.background import limited_thread_level
@@ -27,6 +26,7 @@ from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
 from hpctrain.layout.segments import segments
+from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.gradient_sync.all_reduce import CompressedGradients
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
@@ -64,9 +64,7 @@ class ReduceScatterGradients(PrivateGradientBuffers):
     def finish_everywhere(self, notes: Notes) -> None:
         """Followed by an all-gather."""
         self.finish(notes)
-        for gradient_buffer in self._gradient_buffers:
-            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
-                all_gather(self._group.comm, self._parts(buffer))
+        gather_buckets(self._group, self._shards, self._gradient_buffers)
 
     def add_owners(self, number: float) -> float:
         """The sum over all ranks."""
@@ -89,8 +87,8 @@ def sum_over_ranks(group: Group, number: float) -> float:
     return float(group.all_reduce(np.array([number]), Op.SUM)[0])
 
 
-class BackwardReduceScatter(StatelessGradientSync):
-    """Implements `GradientSync`: `allocate` returns this rank's own part; gradient buffers are temporary.
+class ShardedGradients(StatelessGradientSync):
+    """Base of every `GradientSync` whose `allocate` returns this rank's own part; gradient buffers are temporary.
 
         backward   |  buffer of bucket 0 full  |  of bucket 1 full    |  of bucket 2 full    |  end_round()
         background        exchanges bucket 0          exchanges bucket 1     exchanges bucket 2
@@ -98,8 +96,7 @@ class BackwardReduceScatter(StatelessGradientSync):
 
     No rank stores all gradients (ZeRO stage 2, section 5.2 of the paper): a gradient buffer exists from the first
     gradient of its bucket until it has been exchanged. Ranks may fill buffers in any order, but exchange them in the
-    order of their numbers. The number of buffers is limited, so backward may have to wait, but only if the next buffer
-    is full on this rank. So the rank that still has to fill it continues, and there is no deadlock.
+    order of their numbers.
     """
 
     overlaps_backward = True
@@ -109,18 +106,14 @@ class BackwardReduceScatter(StatelessGradientSync):
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group)
         self._shards = shards
-        self._channel = group.nodes.channel()
-        self._queue = BucketQueue(group.worker, self._exchange, 1)
         self._own: list[Any] = []
         self._lengths: list[int] = []
         self._gradient_buffers: dict[int, Any] = {}  # allocated buffers
         self._full: set[int] = set()  # buckets filled in this pass
         self._next = 0  # the next bucket to be sent
         self._is_new = True  # whether nothing of this step has been summed yet
-        self._broken = False
-        self._on_stream: Any = nullcontext  # the stream on which gradients are computed
-        self._changed = threading.Condition()
-        self.description = f"reduce_scatter in backward ({group.size} shards of gradients and optimizer state)"
+        when = "once a step" if self.last_for_step else "in backward"
+        self.description = f"reduce_scatter {when} ({group.size} shards of gradients and optimizer state)"
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers:
@@ -135,17 +128,62 @@ class BackwardReduceScatter(StatelessGradientSync):
         return self._own[-1]
 
     def open(self, number: int, like: Any) -> Any:
-        """A gradient buffer of zeros for the whole bucket, with the dtype of `like`, to be filled in this pass."""
+        """The gradient buffer for the whole bucket; a new one contains zeros, and has the dtype of `like`."""
+        if number not in self._gradient_buffers:
+            self._gradient_buffers[number] = private(like, self._lengths[number])
+        return self._gradient_buffers[number]
+
+    def end_round(self) -> None:
+        """Afterwards all gradients of this pass have been summed; missing ones count as 0. All ranks."""
+        if not self.last_for_step:
+            self._complete()
+
+    def finish(self, notes: Notes) -> None:
+        """Complete the means, and prepare for the next step."""
+        if self.last_for_step:
+            self._complete()
+        self._group.all_reduce(notes, Op.SUM)
+        self._is_new = True
+
+    def add_owners(self, number: float) -> float:
+        """The sum over all ranks."""
+        return sum_over_ranks(self._group, number)
+
+    def _complete(self) -> None:
+        self._send_all()
+        self._full.clear()
+        self._next = 0
+        self._is_new = False
+
+    def _send_all(self) -> None:
+        """Send the remaining buffers, and wait for all."""
+        raise NotImplementedError
+
+
+class BackwardReduceScatter(ShardedGradients):
+    """Implements `GradientSync` over MPI, with the background worker.
+
+    The number of buffers is limited, so backward may have to wait, but only if the next buffer is full on this rank. So
+    the rank that still has to fill it continues, and there is no deadlock.
+    """
+
+    def __init__(self, group: Group, shards: DisjointPartition) -> None:
+        super().__init__(group, shards)
+        self._channel = group.nodes.channel()
+        self._queue = BucketQueue(group.worker, self._exchange, 1)
+        self._broken = False
+        self._on_stream: Any = nullcontext  # the stream on which gradients are computed
+        self._changed = threading.Condition()
+
+    def open(self, number: int, like: Any) -> Any:
+        """Waits until there is room for it."""
         with self._changed:
-            if self._has_no_room():
+            if not self.last_for_step and self._has_no_room():
                 with self._group.calls.piece("room for gradients"):
                     if limited_thread_level():  # no thread makes room, but this wait does
                         Backoff().until(lambda: not self._has_no_room())
                     self._changed.wait_for(lambda: not self._has_no_room())
-        gradient_buffer = private(like, self._lengths[number])
-        with self._changed:
-            self._gradient_buffers[number] = gradient_buffer
-        return gradient_buffer
+        return super().open(number, like)
 
     def _has_no_room(self) -> bool:
         return len(self._gradient_buffers) >= _MOST_BUFFERS and self._next in self._full and not self._broken
@@ -157,24 +195,11 @@ class BackwardReduceScatter(StatelessGradientSync):
             self._full.add(number)
         self._queue.fill(number, len(self._own))
 
-    def end_round(self) -> None:
-        """Wait until all gradients of this pass have been summed; missing ones count as 0. All ranks."""
+    def _send_all(self) -> None:
         for own in self._own[:1]:
             self._on_stream = stream_of(own)
         with self._group.traffic.timed():
             self._queue.finish(len(self._own))
-        self._full.clear()
-        self._next = 0
-        self._is_new = False
-
-    def finish(self, notes: Notes) -> None:
-        """The means are complete; prepare for the next step."""
-        self._group.all_reduce(notes, Op.SUM)
-        self._is_new = True
-
-    def add_owners(self, number: float) -> float:
-        """The sum over all ranks."""
-        return sum_over_ranks(self._group, number)
 
     def _exchange(self, number: int, _: int) -> Steps[None]:
         """Reduce a gradient buffer to its owners. In the background."""
@@ -219,21 +244,3 @@ class StepReduceScatter(BackwardReduceScatter):
     """
 
     last_for_step = True
-
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
-        super().__init__(group, shards)
-        self.description = f"reduce_scatter once a step ({group.size} shards of gradients and optimizer state)"
-
-    def open(self, number: int, like: Any) -> Any:
-        """The buffer that earlier passes of this step have filled, or a new one."""
-        if number not in self._gradient_buffers:
-            self._gradient_buffers[number] = private(like, self._lengths[number])
-        return self._gradient_buffers[number]
-
-    def end_round(self) -> None:
-        """Does nothing: gradients of several passes are added in place."""
-
-    def finish(self, notes: Notes) -> None:
-        """Send the buckets that the last pass has not filled."""
-        super().end_round()
-        super().finish(notes)

@@ -10,10 +10,11 @@ from contextlib import contextmanager
 from math import prod
 from typing import Any
 
-from hpctrain.arrays.library import host_buffer, library_of
-from hpctrain.collectives.all_gather import all_gather
+from hpctrain.arrays.library import library_of
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.nn_parameters import ABSENT, NnPlace
+from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
@@ -22,8 +23,8 @@ from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 class NnWeightsForStep(FullyShardedWeights):
     """Implements `WeightSync` and `WeightsOnDemand`. Bytes sent per rank and step: (p-1)/p of the weights."""
 
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
-        super().__init__(group, shards)
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | None = None) -> None:
+        super().__init__(group, shards, transport)
         self._places: Sequence[NnPlace] = ()
         self._own: Sequence[Any] = ()
         self._lengths: Sequence[int] = ()
@@ -51,7 +52,10 @@ class NnWeightsForStep(FullyShardedWeights):
         if self._is_whole:
             yield
             return
-        whole = [self._gather(own, length) for own, length in zip(self._own, self._lengths, strict=True)]
+        whole = [library_of(own).empty(own, length) for own, length in zip(self._own, self._lengths, strict=True)]
+        for weights, own in zip(whole, self._own, strict=True):
+            weights[self._shards.owned(len(weights), weights.itemsize)] = own
+        gather_buckets(self._group, self._shards, whole, self._transport)
         for parameter, bucket, start, shape in self._places:
             parameter.value = whole[bucket][start : start + prod(shape)].reshape(shape)
         self._is_whole = True
@@ -66,12 +70,3 @@ class NnWeightsForStep(FullyShardedWeights):
     def _let_go(self) -> None:
         for place in self._places:
             place.parameter.value = ABSENT
-
-    def _gather(self, own: Any, length: int) -> Any:
-        weights = library_of(own).empty(own, length)
-        with self._group.traffic.timed(), host_buffer(weights) as buffer:
-            parts = [buffer[cut] for cut in self._shards.all_owned(buffer.size, buffer.itemsize)]
-            with host_buffer(own) as mine:
-                parts[self._group.rank][...] = mine
-            all_gather(self._group.comm, parts)
-        return weights

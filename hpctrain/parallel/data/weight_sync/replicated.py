@@ -11,10 +11,11 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, host_buffer, library_of
-from hpctrain.collectives.all_gather import all_gather
+from hpctrain.arrays.library import library_of
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
+from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights, StatelessWeightSync
 from hpctrain.parallel.memory import private
@@ -45,9 +46,8 @@ class ReplicatedWeights(PrivateWeights, OneModel):
 class FullyShardedWeights(PrivateWeights, OneModel):
     """Base for weights of which each rank stores a part, gathered when they are used."""
 
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
-        self._group = group
-        self._shards = shards
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | None = None) -> None:
+        self._group, self._shards, self._transport = group, shards, transport
 
     def common(self) -> Sequence[slice]:
         """Empty: each weight exists on only one rank."""
@@ -75,16 +75,12 @@ class GatheredWeights(PrivateWeights, OneModel):
     Bytes sent per rank and step: (p-1)/p of the weights.
     """
 
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
-        self._group = group
-        self._shards = shards
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | None = None) -> None:
+        self._group, self._shards, self._transport = group, shards, transport
 
     def after_step(self) -> None:
         """Gather the updated weights; 16-bit weights are sent as they are."""
-        for bucket in self._buckets:
-            with self._group.traffic.timed(), host_buffer(bits_of(bucket.weights)) as buffer:
-                cuts = self._shards.all_owned(buffer.size, buffer.itemsize)
-                all_gather(self._group.comm, [buffer[cut] for cut in cuts])
+        gather_buckets(self._group, self._shards, [bucket.weights for bucket in self._buckets], self._transport)
 
 
 class Replicas(PrivateWeights, StatelessWeightSync):

@@ -10,6 +10,7 @@ or a step. A dropped bucket is freed with its last reference, so no tensor ever 
 
 All ranks must use their modules in the same order, and make every pass, even without samples. They compare which
 bucket they need in a collective of their group, so a rank that reads weights alone meets whatever the others call next.
+The hosts do that, before anything is queued on a transport.
 
 Bytes sent per rank and pass: at most 2 (p-1)/p of the weights, once for forward and once for backward.
 
@@ -20,25 +21,23 @@ section 5.3.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from zlib import crc32
 
 import numpy as np
 import torch
 
-from hpctrain.arrays.library import bits_of, library_of, stream_of
 from hpctrain.collectives.agreement import DifferentCallsError
-from hpctrain.collectives.all_gather import all_gather_steps
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import BackgroundTask
-from hpctrain.comm.communicator import Steps
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.layout.segments import segments
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
+from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
+from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.parts.torch_part import plain
@@ -51,9 +50,17 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     passes_are_collective = True
 
-    def __init__(self, group: Group, shards: DisjointPartition) -> None:
-        super().__init__(group, shards)
-        self._channel = group.nodes.channel()
+    def __init__(
+        self,
+        group: Group,
+        shards: DisjointPartition,
+        transport: DeviceTransport | None = None,
+        largest: Callable[[np.ndarray], np.ndarray] | None = None,
+    ) -> None:
+        """`largest`: the maximum over ranks by which they compare, if gradients use the transport during passes."""
+        super().__init__(group, shards, transport)
+        self._gatherer = BucketGather(group, shards, transport)
+        self._largest = largest or partial(group.all_reduce, op=Op.MAX)
         self._places: Sequence[ParameterPlace] = []
         self._names: Sequence[str] = []
         self._parameters: Sequence[ParameterSwitch] = []
@@ -61,11 +68,11 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._own: Sequence[OwnedPart] = []
         self._needed: Sequence[Sequence[int]] = []  # for each parameter, the buckets of its module
         self._kept: Sequence[set[int]] = []  # these, and those of the modules around it
-        self._whole: dict[int, torch.Tensor] = {}  # gathered buckets
+        self._whole: dict[int, GatheredBucket] = {}
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
         self._last = _START  # the last two buckets that were gathered
         self._next: dict[tuple[int, int], int] = {}  # which one has followed them
-        self._coming: tuple[int, BackgroundTask[torch.Tensor]] | None = None
+        self._coming: tuple[int, Gathering] | None = None
         self._is_ordinary = False  # whether parameters are ordinary tensors with all their values
 
     @property
@@ -104,7 +111,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         for number in self._needed[index]:
             if number not in self._whole or self._is_outdated(number):
                 self._fetch(number, index)
-        return self._whole[place.bucket][place.start : place.stop]
+        return self._whole[place.bucket].values()[place.start : place.stop]
 
     def _is_outdated(self, number: int) -> bool:
         """Whether the parts of a bucket were changed since its gather, as by loading a checkpoint."""
@@ -122,8 +129,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._agree(index, checksum)
         self._take_over(place, values)
         if whole is not None:
-            if whole[place.start : place.stop].data_ptr() != values.data_ptr():  # gathered again since the read
-                whole[place.start : place.stop] = values
+            gathered = whole.values()[place.start : place.stop]
+            if gathered.data_ptr() != values.data_ptr():  # gathered again since the read
+                gathered.copy_(values)
             self._whole[place.bucket] = whole
             self._versions[place.bucket] = self._own[place.bucket].weights._version
 
@@ -153,25 +161,32 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Gather a bucket for the parameter `index`, and start to gather the one that has followed it the last time."""
         kept = {*self._kept[index], self._last[1]}
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
+        is_coming = self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
+        self._next[self._last] = number
+        last = self._last[1], number
+        expected = self._next.get(last, -1)
         with self._group.calls.purpose("gather of weights"):
-            self._agree(index, bucket=number)
-            if self._coming is None or self._coming[0] != number or self._is_outdated(number):
+            is_alike = self._agree(index, bucket=number, prefetch=(is_coming, expected))
+            if self._coming is None or not (is_coming and is_alike):
                 self._settle()
                 self._coming = number, self._gather(number)
             (_, gathering), self._coming = self._coming, None
-            with self._group.calls.piece("gather of weights"):
-                self._whole[number] = self._on_device(number, gathering.wait())
-        self._next[self._last] = number
-        self._last = self._last[1], number
-        if (expected := self._next.get(self._last)) is not None:
+            self._whole[number] = gathering()
+        self._last = last
+        if is_alike and expected >= 0:
             self._coming = expected, self._gather(expected)
 
-    def _agree(self, index: int, checksum: int = -1, bucket: int = -1) -> None:
-        """Raise ModelError unless all ranks gather this `bucket`, or give a parameter values with this `checksum`."""
+    def _agree(
+        self, index: int, checksum: int = -1, bucket: int = -1, prefetch: tuple[bool, int] = (False, -1)
+    ) -> bool:
+        """Raise ModelError unless all ranks gather this `bucket`, or give a parameter values with this `checksum`.
+
+        Returns whether all have the same `prefetch`: whether the bucket is coming, and which one they expect next.
+        """
         name = self._names[index]
-        own = np.array([bucket, index, checksum])
+        own = np.array([bucket, index, checksum, *prefetch])
         try:
-            largest, inverted_smallest = self._group.all_reduce(np.stack([own, ~own]), Op.MAX)
+            largest, inverted_smallest = self._largest(np.concatenate([own, ~own])).reshape(2, -1)
         except DifferentCallsError as error:
             raise ModelError(
                 f'this rank uses the weights "{name}", but other ranks do not. With parallel.shard=parameters each has '
@@ -192,52 +207,24 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 f'ranks have made different changes to the weights "{name}", which stay as they were: make the same '
                 "change on all ranks, and call torch.manual_seed() with one seed before a random one"
             )
+        return not differs[3:].any()
 
     def _settle(self) -> None:
         """Discard a bucket that was gathered in advance and is not used."""
         if self._coming is not None:
             (_, gathering), self._coming = self._coming, None
-            with self._group.calls.piece("gather of weights"):
-                gathering.wait()
+            gathering()
 
-    def _gather(self, number: int) -> BackgroundTask[torch.Tensor]:
-        """Start to gather a bucket into host memory. Only one at a time, because all use one channel."""
-        like = self._weights[number]
-        with torch.inference_mode(False):  # it may be used and changed outside of this mode
-            whole = torch.empty(len(like), dtype=like.dtype, device="cpu")
+    def _gather(self, number: int) -> Gathering:
         own = self._own[number].weights
         self._versions[number] = own._version
-        return self._group.worker.start(self._gather_steps(whole, own, stream_of(own)))
+        return self._gatherer.start(self._weights[number], own)
 
-    def _gather_steps(
-        self, whole: torch.Tensor, own: torch.Tensor, on_stream: Callable[[], AbstractContextManager[Any]]
-    ) -> Steps[torch.Tensor]:
-        """Fill `whole` with the parts of all ranks, as bits without arithmetic."""
-        buffer = bits_of(whole).numpy()
-        cuts = self._shards.all_owned(len(whole), whole.itemsize)
-        with on_stream():
-            mine = bits_of(own.to(whole.dtype))
-            buffer[cuts[self._group.rank]] = library_of(mine).to_host(mine)
-        yield from all_gather_steps(self._channel, [segments(buffer[cut]) for cut in cuts])
-        return whole
-
-    def _on_device(self, number: int, whole: torch.Tensor) -> torch.Tensor:
-        with torch.inference_mode(False):
-            return whole.to(self._weights[number].device)
-
-    def _gather_all(self) -> dict[int, torch.Tensor]:
-        """One bucket goes to the device while the next one is received."""
+    def _gather_all(self) -> dict[int, GatheredBucket]:
         self.release()
-        whole: dict[int, torch.Tensor] = {}
-        if not self._weights:  # a frozen stage
-            return whole
-        coming = self._gather(0)
-        for number in range(len(self._weights)):
-            on_host = coming.wait()
-            if number + 1 < len(self._weights):
-                coming = self._gather(number + 1)
-            whole[number] = self._on_device(number, on_host)
-        return whole
+        if self._transport:
+            require_same_gather(self._group, self._weights)
+        return {number: self._gather(number)() for number in range(len(self._weights))}
 
     @contextmanager
     def materialized(self) -> Iterator[None]:
@@ -252,7 +239,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         with ExitStack() as stack:
             for place, switch in zip(self._places, self._parameters, strict=True):
                 with torch.inference_mode(False):
-                    values = in_own_storage(place.view(whole[place.bucket]))
+                    values = in_own_storage(place.view(whole[place.bucket].values()))
                 stack.enter_context(switch.ordinary(values))
             self._is_ordinary = True
             try:
@@ -292,7 +279,7 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
         if self._is_ordinary:
             yield
             return
-        with self._group.calls.piece("gather of a stage's weights"):
+        with self._group.calls.purpose("gather of a stage's weights"):
             self._whole = self._gather_all()
         try:
             yield
