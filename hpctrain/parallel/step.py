@@ -38,16 +38,20 @@ class StepPasses:
         # Gradients are averaged over ranks: with this factor, the mean over ranks is the mean over samples.
         scale = plan.precision.loss_scale * plan.accumulation.loss_scale / (divisor or max(batch.global_size, 1))
         self._executor = Executor(model, plan, self.micro_batches, scale)
+        if plan.placement.num_stages > 1:
+            plan.messages.connect(model.empty, plan.placement, plan.accumulation.num_micro_batches, plan.schedule)
 
     def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
-        self._executor.run(timed(self._plan.schedule), synchronizer.reduce)
+        on_device = self._plan.messages.on_device
+        self._executor.run(timed(on_device.training if on_device else self._plan.schedule), synchronizer.reduce)
         num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
 
     def evaluate(self) -> None:
         """Compute only the metrics."""
-        self._executor.run(self._plan.forward_only(len(self.micro_batches)))
+        on_device, number = self._plan.messages.on_device, len(self.micro_batches)
+        self._executor.run(on_device.evaluation(number) if on_device else self._plan.forward_only(number))
 
     def cancel(self) -> None:
         """After an exception on this stage: see `Executor.cancel`."""

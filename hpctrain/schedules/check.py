@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 
 from hpctrain.errors import ScheduleError
 from hpctrain.schedules.instructions import (
@@ -10,6 +11,7 @@ from hpctrain.schedules.instructions import (
     BackwardInput,
     BackwardWeight,
     Compute,
+    Exchange,
     Forward,
     Receive,
     Reduce,
@@ -31,7 +33,7 @@ def check(schedule: Schedule) -> None:
     if num_programs != num_stages:
         raise ScheduleError(f"there are instructions for {num_programs} stages, and chunks on {num_stages}")
     kinds = {type(each) for program in schedule.instructions for each in program}
-    trains = bool(kinds - {Forward, Send, Receive})
+    trains = bool(kinds - {Forward, Send, Receive, Exchange})
     for stage in range(num_stages):
         _check_passes(schedule, stage, trains)
         _check_messages(schedule, stage)
@@ -43,7 +45,7 @@ def _check_passes(schedule: Schedule, stage: int, trains: bool) -> None:
     chunks = schedule.placement.chunks_of(stage)
     done: Counter[tuple[type[Compute], int]] = Counter()  # number of passes by kind and chunk
     for instruction in schedule.instructions[stage]:
-        if isinstance(instruction, Send | Receive):
+        if isinstance(instruction, Send | Receive | Exchange):
             continue
         if instruction.chunk not in chunks:
             raise ScheduleError(f"stage {stage} holds the chunks {chunks}, but has {instruction}")
@@ -93,13 +95,24 @@ def _needed(part: Compute) -> list[tuple[type[Compute], int]]:
     return [(BackwardWeight, part.chunk)]
 
 
+def _with_single_messages(schedule: Schedule, stage: int) -> Iterator[Compute | Send | Receive]:
+    for instruction in schedule.instructions[stage]:
+        if not isinstance(instruction, Exchange):
+            yield instruction
+            continue
+        if instruction.sent:
+            yield Send(instruction.sent, instruction.peer)
+        if instruction.received:
+            yield Receive(instruction.received, instruction.peer)
+
+
 def _check_messages(schedule: Schedule, stage: int) -> None:
     """Each message must be sent and received once, after it is computed and before it is needed, between the right
     stages.
     """
     to_use: list[Receive] = []
     to_send: list[Send] = []
-    for instruction in schedule.instructions[stage]:
+    for instruction in _with_single_messages(schedule, stage):
         if isinstance(instruction, Receive):
             if instruction in to_use:
                 raise ScheduleError(f"stage {stage} has {instruction} twice")

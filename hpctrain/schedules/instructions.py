@@ -90,4 +90,13 @@ class Receive:
     peer: int
 
 
-Instruction = Compute | Send | Receive
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """Send to rank `peer` and receive from it at once, either of which may be None. It waits for that of the peer."""
+
+    peer: int
+    sent: Data | None
+    received: Data | None
+
+
+Instruction = Compute | Send | Receive | Exchange

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpctrain.errors import ScheduleError
-from hpctrain.schedules.instructions import Instruction, Receive, Send
+from hpctrain.schedules.instructions import Exchange, Instruction, Receive, Send
 from hpctrain.schedules.schedule import Schedule
 
 Placed = tuple[int, Instruction]  # a stage and one of its instructions
@@ -14,12 +14,13 @@ def runnable_order(schedule: Schedule) -> list[Placed]:
 
     An instruction waits for the one before it on its stage, a compute instruction also for the message that it needs,
     and a Send until its Receive is posted. The last condition is stricter than MPI, so a schedule with such an order
-    runs with any limit on the number of messages in MPI or shared memory.
+    runs with any limit on the number of messages in MPI or shared memory. An Exchange waits until its peer is at the
+    matching one, which is stricter than NCCL.
 
     Raises ScheduleError if stages wait for each other in a circle.
     """
     order: list[Placed] = []
-    messages: set[Placed] = set()  # sends and receives in `order`
+    messages: set[Placed] = set()  # sends and receives in `order`, and exchanges that a stage has reached
     places = [0] * len(schedule.instructions)
     num_ordered = -1
     while num_ordered < len(order):
@@ -27,6 +28,10 @@ def runnable_order(schedule: Schedule) -> list[Placed]:
         for stage, program in enumerate(schedule.instructions):
             while places[stage] < len(program):
                 instruction = program[places[stage]]
+                if isinstance(instruction, Exchange):
+                    messages.add((stage, instruction))
+                    if instruction.sent:
+                        messages.add((stage, Send(instruction.sent, instruction.peer)))
                 awaited = _awaited(schedule, stage, instruction)
                 if awaited and awaited not in messages:
                     break
@@ -41,6 +46,8 @@ def runnable_order(schedule: Schedule) -> list[Placed]:
 
 def _awaited(schedule: Schedule, stage: int, instruction: Instruction) -> Placed | None:
     """The instruction of another stage that this one waits for."""
+    if isinstance(instruction, Exchange):
+        return instruction.peer, Exchange(stage, instruction.received, instruction.sent)
     if isinstance(instruction, Send):
         return instruction.peer, Receive(instruction.data, stage)
     receive = schedule.receive_for(instruction)

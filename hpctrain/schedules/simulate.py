@@ -16,7 +16,6 @@ from hpctrain.schedules.instructions import (
     Forward,
     Pass,
     Receive,
-    Reduce,
     Send,
 )
 from hpctrain.schedules.order import runnable_order
@@ -104,9 +103,7 @@ class Simulation:
                     messages[data] = len(self._events)
                     way_out, after = self._num_stages + stage, (posted[data], latest[stage])
                     self._events.append(_Event(way_out, after, None, data.chunk))
-                case Reduce():
-                    pass
-                case _:
+                case Forward() | Backward() | BackwardInput() | BackwardWeight():
                     message = messages.get(schedule.input_of(instruction), -1)
                     latest[stage] = len(self._events)
                     self._events.append(_Event(stage, (message, -1), instruction))

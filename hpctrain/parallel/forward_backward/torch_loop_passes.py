@@ -41,7 +41,7 @@ class LoopChunks(TorchChunks):
         def of_inputs(given: Any) -> TorchPass:
             return compute(batch, chunk, given) if chunk else compute(replace(batch, inputs=given))
 
-        ids = torch.from_numpy(batch.ids).to(self._torch_device)
+        ids = torch.from_numpy(batch.ids)
         made, draws = self._draws.forward(chunk, batch.epoch, ids, of_inputs, inputs if chunk else batch.inputs)
         made.draws = draws
         self._draws.check_samples(chunk, draws, partial(self._with_one_more, batch, chunk, inputs))
@@ -56,9 +56,7 @@ class LoopChunks(TorchChunks):
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         """`KeyedDraws` does this."""
 
-    def _backward(
-        self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
-    ) -> torch.Tensor | None:
+    def _backward(self, forward_pass: TorchPass, gradient: Any, run: Callable[[torch.Tensor], None]) -> Any:
         with self._drawing_again(forward_pass):
             return super()._backward(forward_pass, gradient, run)
 

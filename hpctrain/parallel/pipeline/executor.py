@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
-from hpctrain.parallel.pipeline.messages import Arrival
+from hpctrain.parallel.pipeline.payload import Arrival, NoGradient
 from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.instructions import (
     Activation,
@@ -20,6 +20,7 @@ from hpctrain.schedules.instructions import (
     BackwardInput,
     BackwardWeight,
     Data,
+    Exchange,
     Forward,
     Gradient,
     Instruction,
@@ -72,7 +73,7 @@ class Chunks(Protocol):
         Args:
             forward_pass: the result of `forward`.
             gradient: of the loss with respect to the outputs, an array like them; after `loss` a number, which scales
-                the summed loss.
+                the summed loss. None if the next chunk has returned a `NoGradient`.
             is_last: whether gradients are used after this pass, and not only added to.
 
         Returns:
@@ -134,9 +135,11 @@ class Executor:
             Reduce: lambda instruction: reduce(instruction.chunk),
             Send: self._send,
             Receive: self._receive,
+            Exchange: self._exchange,
         }
         self._left = iter(schedule)
         with self._gathered():
+            self._messages.start(self._model.empty)
             for instruction in self._left:
                 try:
                     methods[type(instruction)](instruction)
@@ -151,6 +154,8 @@ class Executor:
 
         Those stages get CommunicationError, and must call this too.
         """
+        if self._messages.on_device:
+            self._messages.on_device.cancel()
         for instruction in self._left:
             if isinstance(instruction, Send) and self._lengths[instruction.data.micro_batch]:
                 self._messages.cancel(instruction.data, instruction.peer)
@@ -210,7 +215,19 @@ class Executor:
 
     def _take(self, data: Data) -> Any:
         """The output of another chunk, on this or another stage; waits for it."""
-        return self._arrivals.pop(data).wait() if data in self._arrivals else self._arrays.pop(data)
+        array = self._arrivals.pop(data).wait() if data in self._arrivals else self._arrays.pop(data)
+        return None if isinstance(array, NoGradient) else array
+
+    def _exchange(self, instruction: Exchange) -> None:
+        sent, received = (
+            data if data and self._lengths[data.micro_batch] else None
+            for data in (instruction.sent, instruction.received)
+        )
+        if sent or received:
+            array, num_samples = (self._arrays.pop(sent), self._lengths[sent.micro_batch]) if sent else (None, 0)
+            arrival = self._messages.exchange(instruction, array, num_samples, self._model.empty)
+            if received:
+                self._arrivals[received] = arrival
 
     def _send(self, instruction: Send) -> None:
         if num_samples := self._lengths[instruction.data.micro_batch]:

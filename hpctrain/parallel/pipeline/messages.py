@@ -5,74 +5,32 @@ lengths of the other axes and their order in memory once, before the first array
 inputs of the model get another shape, for example longer texts, it does so again.
 
 Stages on one node copy arrays through shared memory. Between nodes the background worker sends them while both sides
-compute.
+compute. Arrays that a transport carries take neither way: see `device_messages.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, dtype_name, host_buffer, on_host
-from hpctrain.arrays.memory_order import axes_in_memory, laid_out, transposed
+from hpctrain.arrays.library import bits_of, host_buffer, namespace_of, on_host
+from hpctrain.arrays.memory_order import laid_out
 from hpctrain.collectives.group import Group
 from hpctrain.comm.node_messages import NodeMessages
 from hpctrain.errors import ModelError, SharedMemoryError
-from hpctrain.schedules.instructions import Activation, Data
+from hpctrain.parallel.pipeline.device_messages import DeviceMessages
+from hpctrain.parallel.pipeline.payload import KIND, Arrival, Empty, Kind, NoGradient
+from hpctrain.schedules.instructions import Activation, Compute, Data, Exchange, Gradient, Instruction
 from hpctrain.schedules.lower import tag_of, tag_of_kind
+from hpctrain.schedules.placement import Placement
+from hpctrain.schedules.schedule import Schedule
 
-_HEADER = np.dtype([("dtype", "S16"), ("num_axes", np.int64), ("lengths", np.int64, 8), ("order", np.int64, 8)])
-
-Empty = Callable[[tuple[int, ...], str], Any]
-"""Allocates an array, given its shape and the name of its dtype, in the library and on the device of the model."""
-
-
-class Arrival(Protocol):
-    """An array that is being received."""
-
-    def wait(self) -> Any:
-        """Wait for the array."""
-
-
-@dataclass(frozen=True)
-class Kind:
-    """Common properties of all arrays of a chunk and direction.
-
-    Attributes:
-        dtype: its name.
-        lengths: of all axes except the first.
-        order: of all axes in memory, the slowest first.
-    """
-
-    dtype: str
-    lengths: tuple[int, ...]
-    order: tuple[int, ...]
-
-    @classmethod
-    def of(cls, array: Any) -> Kind:
-        """The kind of a first array."""
-        return cls(dtype_name(array.dtype), tuple(array.shape[1:]), axes_in_memory(array))
-
-    @classmethod
-    def decode(cls, header: np.ndarray) -> Kind:
-        """The inverse of `encode`."""
-        dtype, num_axes, lengths, order = header[0]
-        return cls(dtype.decode(), tuple(lengths[: num_axes - 1].tolist()), tuple(order[:num_axes].tolist()))
-
-    def encode(self) -> np.ndarray:
-        """The bytes of a message."""
-        header = np.zeros(1, _HEADER)
-        header["dtype"], header["num_axes"] = self.dtype.encode(), len(self.order)
-        header["lengths"][0, : len(self.lengths)], header["order"][0, : len(self.order)] = self.lengths, self.order
-        return header
-
-    def __str__(self) -> str:
-        return f"{self.dtype} ({', '.join(['n', *map(str, self.lengths)])})"
+_NO_GRADIENT = b"\xfd" + b"\xff" * 15
+"""The first element of a message that stands for a `NoGradient`: a NaN that no computation makes."""
 
 
 class StageMessages:
@@ -80,14 +38,18 @@ class StageMessages:
 
     Attributes:
         is_under_way: whether a step has begun and not finished. After an exception some of its messages may be left.
-        at_finish: is called once, by the next `finish`.
+        at_start, at_finish: is called once, by the next `start` or `finish`.
+        on_device: after `connect`, if arrays stay on their devices.
     """
 
+    at_start: Callable[[Empty], None] | None = None
     at_finish: Callable[[], None] | None = None
+    on_device: DeviceMessages | None = None
 
     def __init__(self, group: Group) -> None:
         """All ranks of the group."""
-        self._traffic = group.traffic
+        self._pipeline, self._traffic = group, group.traffic
+        self._is_connected = False
         # A group of its own: messages that an exception has left there are never taken for those of another model.
         self._group = group.split(0, group.rank)
         self.is_under_way = False
@@ -99,6 +61,18 @@ class StageMessages:
         with suppress(SharedMemoryError):  # ranks in separate containers use MPI
             self._on_node = NodeMessages(self._group.comm, self._group.node_comm)
 
+    def connect(self, empty: Empty, placement: Placement, micro_batches: int, program: Sequence[Instruction]) -> None:
+        """Choose the way of the arrays that `empty` makes, once. `program`: of this stage in a step. All ranks."""
+        if self._is_connected:
+            return
+        comm, like = self._group.comm, empty((0,), "float32")
+        if all(comm.gather_objects(self._pipeline.may_transport(like))) and (
+            transport := self._pipeline.transport(like)
+        ):
+            programs = comm.gather_objects(tuple(x for x in program if isinstance(x, Compute)))
+            self.on_device = DeviceMessages(comm, transport, Schedule(placement, micro_batches, tuple(programs)))
+        self._is_connected = True
+
     def begin(self, inputs: int | None) -> None:
         """Start a step of a loop, whose activations may have another shape or dtype than in the last one.
 
@@ -107,6 +81,12 @@ class StageMessages:
         """
         self._kinds = {} if inputs is None else self._kinds_for.setdefault(inputs, {})
         self._is_ragged, self.is_under_way = inputs is None, True
+
+    def start(self, empty: Empty) -> None:
+        """Called before the first instruction of a step, when this stage has its weights."""
+        if at_start := self.at_start:
+            self.at_start = None
+            at_start(empty)
 
     def _slot(self, data: Data) -> tuple[int, int]:
         """The same for all arrays that must be of one kind."""
@@ -117,13 +97,26 @@ class StageMessages:
 
         Raises ModelError for an array of another kind than earlier ones, or with another number of samples.
         """
-        if tuple(array.shape[:1]) != (num_samples,):
-            raise ModelError(
-                f"a pipeline needs activations with samples on the first axis: part {data.chunk} of the model "
-                f"returned {tuple(array.shape)} for {num_samples} samples. Use another parallel.cut"
-            )
-        kind = self._announced_kind(data, array, peer)
-        self._start_send(bits_of(laid_out(array, kind.order)), peer, tag_of(data))
+        is_missing = isinstance(array, NoGradient)
+        if is_missing:
+            array = namespace_of(array.like).zeros_like(array.like)
+        _check_samples(data, array, num_samples)
+        memory = laid_out(array, self._announced_kind(data, array, peer).order)
+        if is_missing:
+            with host_buffer(bits_of(memory).reshape(-1)[:1]) as first:
+                first.view(np.uint8)[:] = [*_NO_GRADIENT[: first.nbytes]]
+        self._start_send(bits_of(memory), peer, tag_of(data))
+
+    def exchange(self, exchange: Exchange, array: Any, num_samples: int, empty: Empty) -> Arrival:
+        """`send` and `receive` in one, with `on_device`. `array`: None if nothing is sent."""
+        data, peer, calls = exchange.received or exchange.sent, exchange.peer, self._group.calls
+        assert self.on_device
+        assert data
+        if exchange.sent and array is not None and not isinstance(array, NoGradient):
+            _check_samples(exchange.sent, array, num_samples)
+        verb, way = ("wait for", "from") if exchange.received else ("send", "to")
+        with calls.piece(f"{verb} {_describe(data)}, {way} rank {calls.world_ranks[peer]}"):
+            return self.on_device.exchange(peer, array, empty)
 
     def cancel(self, data: Data, peer: int) -> None:
         """Send a message instead of an array: if the stage `peer` waits for the array, it raises CommunicationError."""
@@ -141,12 +134,8 @@ class StageMessages:
             if self._slot(data) in self._kinds
             else partial(self._first, data, num_samples, peer, empty)
         )
-        name = "activations" if isinstance(data, Activation) else "gradients"
-        words = (
-            f"wait for the {name} of chunk {data.chunk}, micro-batch {data.micro_batch}, "
-            f"from rank {self._group.calls.world_ranks[peer]}"
-        )
-        return _Recorded(array, partial(self._group.calls.purpose, words))
+        purpose = f"wait for {_describe(data)}, from rank {self._group.calls.world_ranks[peer]}"
+        return _Recorded(array, partial(self._group.calls.purpose, purpose))
 
     def finish(self) -> None:
         """Wait until all messages have been sent: the next step may reuse their memory."""
@@ -155,6 +144,8 @@ class StageMessages:
         self._departures.clear()
         if self._on_node:
             self._on_node.finish()
+        if self.on_device:
+            self.on_device.finish()
         if at_finish := self.at_finish:
             self.at_finish = None
             at_finish()
@@ -193,16 +184,21 @@ class StageMessages:
 
     def _begin(self, data: Data, num_samples: int, peer: int, empty: Empty) -> Callable[[], Any]:
         """Returns a function that waits for the array."""
-        kind = self._kinds[self._slot(data)]
-        shape = num_samples, *kind.lengths
-        array = empty(tuple(shape[axis] for axis in kind.order), kind.dtype)
-        wait = self._start_recv(bits_of(array), peer, tag_of(data))
-        return lambda: (wait(), transposed(array, np.argsort(kind.order).tolist()))[1]
+        memory, array = self._kinds[self._slot(data)].allocate(num_samples, empty)
+        bits = bits_of(memory)
+        wait = self._start_recv(bits, peer, tag_of(data))
+
+        def arrived() -> Any:
+            wait()
+            first = on_host(bits.reshape(-1)[:1]).tobytes() if isinstance(data, Gradient) else b""
+            return None if first and _NO_GRADIENT.startswith(first) else array
+
+        return arrived
 
     def _first(self, data: Data, num_samples: int, peer: int, empty: Empty) -> Any:
         tag = tag_of_kind(data)
         if self._slot(data) not in self._kinds:
-            header = np.zeros(1, _HEADER)
+            header = np.zeros(1, KIND)
             self._start_recv(header.view(np.uint8), peer, tag)()
             self._kinds[self._slot(data)] = Kind.decode(header)
         return self._begin(data, num_samples, peer, empty)()
@@ -222,6 +218,19 @@ class StageMessages:
                 "shape: a pipeline needs activations whose shape only depends on that of the inputs"
             )
         return announced
+
+
+def _check_samples(data: Data, array: Any, num_samples: int) -> None:
+    if tuple(array.shape[:1]) != (num_samples,):
+        raise ModelError(
+            f"a pipeline needs activations with samples on the first axis: part {data.chunk} of the model "
+            f"returned {tuple(array.shape)} for {num_samples} samples. Use another parallel.cut"
+        )
+
+
+def _describe(data: Data) -> str:
+    name = "activations" if isinstance(data, Activation) else "gradients"
+    return f"the {name} of chunk {data.chunk}, micro-batch {data.micro_batch}"
 
 
 class _Recorded:

@@ -16,14 +16,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager
-from itertools import chain
+from itertools import chain, starmap
 from math import prod
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy as np
 
-from hpctrain.arrays.library import bits_of, host_buffer, on_host
+from hpctrain.arrays.library import bits_of, host_buffer, library_of, on_host
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
@@ -79,7 +80,11 @@ class TiedWeights:
         self._places = {name: place for name, place in self._updated.items() if name in self.names}
         self.buckets = {place.bucket for place in self._places.values()}
         self._gradients = self._weights = TiedTransfers((), ())
+        self._transport: DeviceTransport | None = None
         if self.names:
+            like = [*trainable.owned_weights(), *trainable.untrained()][:1]
+            if all(world.comm.gather_objects(any(map(world.may_transport, like)))):
+                self._transport = world.transport(like[0])
             takes = [*self._find_parts(axes["data"], axes["tensor"])]
             asked = world.comm.gather_objects(takes)
             gives = [(rank, part) for rank, its in enumerate(asked) for part in its if part.source == world.rank]
@@ -136,9 +141,9 @@ class TiedWeights:
 
         `gradients`: by the numbers of `buckets`, this rank's part of them: 1-D.
         """
-        with self._world.calls.piece("sum of gradients that stages share"), self._on_host(gradients) as mine:
+        with self._world.calls.piece("sum of gradients that stages share"), self._sendable(gradients) as mine:
             parts = [self._cut(mine, part) for part in self._gradients.takes]
-            found = [np.empty_like(part) for part in parts]
+            found = [library_of(part).empty(part, len(part)) for part in parts]
             self._run(self._gradients, mine, found)
             for part, array in zip(parts, found, strict=True):
                 part += array
@@ -147,28 +152,28 @@ class TiedWeights:
         """Copy updated tied weights to the other stages. All ranks."""
         owned = self._trainable.owned_weights()
         weights = {number: owned[number] for number in self.buckets}
-        with self._world.calls.piece("copy of weights that stages share"), self._on_host(weights) as mine:
+        with self._world.calls.piece("copy of weights that stages share"), self._sendable(weights) as mine:
             self._run(self._weights, mine, [self._cut(mine, part) for part in self._weights.takes])
 
     @contextmanager
-    def _on_host(self, owned: Mapping[int, Any]) -> Iterator[Mapping[str, np.ndarray]]:
-        """This rank's parts in host memory, by the names of parameters."""
+    def _sendable(self, owned: Mapping[int, Any]) -> Iterator[Mapping[str, Any]]:
+        """This rank's parts by the names of parameters; without a transport, in host memory."""
+        parts = {name: place.of(owned[place.bucket]) for name, place in self._places.items()}
         with ExitStack() as stack:
-            yield {
-                name: stack.enter_context(host_buffer(place.of(owned[place.bucket])))
-                for name, place in self._places.items()
-            }
+            yield parts if self._transport else {name: stack.enter_context(host_buffer(x)) for name, x in parts.items()}
 
-    def _cut(self, mine: Mapping[str, np.ndarray], part: TiedPart) -> np.ndarray:
+    def _cut(self, mine: Mapping[str, Any], part: TiedPart) -> Any:
         start = self._places[part.name].start
         return mine[part.name][part.start - start : part.stop - start]
 
-    def _run(self, exchange: TiedTransfers, mine: Mapping[str, np.ndarray], arrays: Sequence[np.ndarray]) -> None:
+    def _run(self, exchange: TiedTransfers, mine: Mapping[str, Any], arrays: Sequence[Any]) -> None:
         """Received parts are written into `arrays`."""
-        comm = self._world.comm
-        transfers = [comm.irecv(array, part.source) for array, part in zip(arrays, exchange.takes, strict=True)]
-        transfers += [comm.isend(self._cut(mine, part), rank) for rank, part in exchange.gives]
-        wait_for(transfers)
+        receives = [(array, part.source) for array, part in zip(arrays, exchange.takes, strict=True)]
+        sends = [(self._cut(mine, part), rank) for rank, part in exchange.gives]
+        if self._transport:
+            self._transport.exchange(sends, receives).wait()
+        else:
+            wait_for([*starmap(self._world.comm.irecv, receives), *starmap(self._world.comm.isend, sends)])
 
     def share_marks(self, notes: Notes) -> None:
         """If a parameter has a gradient on one stage, mark it on all stages. All ranks of the pipeline."""

@@ -7,6 +7,9 @@
 Nobody knows which weights a loss uses until it runs. So the last stage asks for each at its first use in a step, and
 the other stages answer while they wait for any message. A step without such weights costs one short message for each
 stage, which says that nothing more will be asked.
+
+NCCL cannot carry an answer at an unknown point between other messages. So on GPUs only the first one goes through the
+host: what was asked for once is sent from device to device at the start of each later step.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from math import prod
 from typing import Any, NamedTuple
 
@@ -21,12 +25,14 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.parts import among_zeros, take_part
+from hpctrain.collectives.device.transport import Message
 from hpctrain.comm.backoff import WHILE_WAITING, Backoff
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
 from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.parallel.pipeline.payload import Arrival, Empty
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
 from hpctrain.parallel.plan import Plan
 from hpctrain.tracing.torch_pytree import tensors_in
@@ -66,10 +72,16 @@ class Loans:
         self.borrowed: list[torch.Tensor] = []
         self.gradients: dict[str, torch.Tensor] = {}
         self._returns: list[Callable[[], None]] = []
+        # For evaluation and for training: the names that were asked for, each with the other stage.
+        self._asked_for: tuple[dict[str, int], dict[str, int]] = {}, {}
+        self._asked = self._asked_for[True]
+        self._prefetched: dict[str, Arrival] = {}
 
     @contextmanager
     def step(self) -> Iterator[None]:
         """Context in which a stage runs its schedule. All ranks."""
+        self._asked = self._asked_for[torch.is_grad_enabled()]
+        self._plan.messages.at_start = partial(self._prefetch, {**self._asked})
         if self._comm.rank != self._last:
             lender = _Lender(self._comm, self._last, self._values)
             self._plan.messages.at_finish = lender.finish
@@ -90,6 +102,17 @@ class Loans:
             while self._returns:
                 self._returns.pop()()
             self.borrowed.clear()
+            self._prefetched.clear()
+
+    def _prefetch(self, asked: Mapping[str, int], empty: Empty) -> None:
+        if not (on_device := self._plan.messages.on_device):
+            return
+        for name, peer in asked.items():
+            with self._plan.axes["pipeline"].calls.piece(f'exchange of "{name}" with stage {peer}'), plain():
+                if peer == self._last:
+                    on_device.exchange(peer, self._own(name).detach().reshape(-1), empty)
+                else:
+                    self._prefetched[name] = on_device.exchange(peer, None, empty)
 
     def _own(self, name: str) -> torch.Tensor:
         """A loop may replace a buffer by another tensor."""
@@ -97,6 +120,7 @@ class Loans:
         return self._parameters[name] if module is None else module.get_buffer(name.rpartition(".")[2])
 
     def _values(self, number: int) -> np.ndarray:
+        self._asked[self._own_names[number]] = self._last
         with plain():
             return _bytes(self._own(self._own_names[number]).detach().cpu())
 
@@ -115,16 +139,9 @@ class Loans:
                 f'loss_fn uses a tensor that was computed from "{name}" before forward_backward(), but another stage '
                 "of the pipeline has these weights: compute it inside loss_fn, which may use any parameter"
             )
-        shape, dtype, parts = self._of_stages[stage][name]
-        pipeline, is_answered = self._plan.axes["pipeline"], np.zeros(1, np.uint8)
-        data = torch.empty(prod(shape) * dtype.itemsize, dtype=torch.uint8)
-        with pipeline.calls.purpose(f'wait for "{name}" from rank {pipeline.calls.world_ranks[stage]}'):
-            self._comm.send(np.array([[*self._of_stages[stage]].index(name)], np.int64), stage, _ASK)
-            self._comm.recv(is_answered, stage, _ANSWER)
-            if not is_answered[0]:
-                raise CommunicationError(f'stage {stage} has cancelled its message with "{name}"')
-            self._comm.recv(data.numpy(), stage, _VALUES)
-        values = data.view(dtype).view(shape).to(tensor.device)
+        shape, _, parts = self._of_stages[stage][name]
+        arrival = self._prefetched.pop(name, None)
+        values = (arrival.wait() if arrival else self._ask(stage, name).to(tensor.device)).view(shape)
         shown, tensor.grad = tensor.grad, None  # what the loop sees
         take_back(tensor, self._plan.axes["tensor"].all_reduce(among_zeros(values, parts)) if parts else values)
         # Its own stage calls the user's hooks.
@@ -144,26 +161,49 @@ class Loans:
         if tensor.requires_grad:
             self.borrowed.append(tensor)
 
+    def _ask(self, stage: int, name: str) -> torch.Tensor:
+        """The values, 1-D on the host."""
+        shape, dtype, _ = self._of_stages[stage][name]
+        pipeline, is_answered = self._plan.axes["pipeline"], np.zeros(1, np.uint8)
+        data = torch.empty(prod(shape) * dtype.itemsize, dtype=torch.uint8)
+        with pipeline.calls.purpose(f'wait for "{name}" from rank {pipeline.calls.world_ranks[stage]}'):
+            self._comm.send(np.array([[*self._of_stages[stage]].index(name)], np.int64), stage, _ASK)
+            self._comm.recv(is_answered, stage, _ANSWER)
+            if not is_answered[0]:
+                raise CommunicationError(f'stage {stage} has cancelled its message with "{name}"')
+            self._comm.recv(data.numpy(), stage, _VALUES)
+        self._asked[name] = stage
+        return data.view(dtype)
+
     def repay(self) -> None:
         """Add the `gradients` to those of the stages that have the weights, by a backward pass. All ranks."""
         plan, roots, gradients = self._plan, [], []
+        device = self._own(self._own_names[0]).device if plan.messages.on_device else "cpu"
         names = plan.world.comm.gather_objects([*self.gradients])
         for name in dict.fromkeys(name for some in names for name in some):
             stages = [stage for stage, held in enumerate(self._of_stages) if name in held]
             shape, dtype, parts = self._of_stages[stages[0]][name]
-            gradient = torch.zeros(shape if self._comm.rank in (self._last, *stages) else 0, dtype=dtype)
+            gradient = torch.zeros(shape if self._comm.rank in (self._last, *stages) else 0, dtype=dtype, device=device)
             if self._comm.rank == self._last:
                 if (found := self.gradients.pop(name, None)) is not None:
                     gradient.copy_(take_part(found, parts) if parts else found)
-                for stage in stages:
-                    self._comm.send(_bytes(gradient), stage, _VALUES)
+                self._transfer([(gradient, stage) for stage in stages], [])
             elif self._comm.rank in stages:
-                self._comm.recv(_bytes(gradient), self._last, _VALUES)
+                self._transfer([], [(gradient, self._last)])
                 roots.append(self._own(name))
                 gradients.append(gradient.to(roots[-1].device))
         if roots:
             with plain():
                 _WithGradients.apply(gradients, *roots).backward()  # type: ignore[no-untyped-call]
+
+    def _transfer(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
+        if on_device := self._plan.messages.on_device:
+            on_device.transport.exchange(sends, receives).wait()
+            return
+        for tensor, stage in sends:
+            self._comm.send(_bytes(tensor), stage, _VALUES)
+        for tensor, stage in receives:
+            self._comm.recv(_bytes(tensor), stage, _VALUES)
 
     def close(self) -> None:
         """All ranks."""

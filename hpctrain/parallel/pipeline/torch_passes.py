@@ -18,6 +18,7 @@ from hpctrain.nn.loss import Loss
 from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, without_samples
+from hpctrain.parallel.pipeline.payload import NoGradient
 from hpctrain.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class TorchPass:
 
     Attributes:
         batch: its samples.
-        ids: the numbers of its samples for dropout layers, on the device.
+        ids: the numbers of its samples for dropout layers, on the host.
         inputs: of any chunk except the first; backward ends there.
         result: the outputs, and after `loss` their summed loss; backward begins there.
         chunk: its number.
@@ -89,29 +90,6 @@ class _Take(torch.autograd.Function):
         return gradient
 
 
-_MISSING = -3
-"""As an integer, the first element of a gradient that stands for None: a NaN that no computation makes.
-
-Zeros would count as a gradient, with which optimizers still change weights."""
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-
-
-def _first_bits(gradient: torch.Tensor) -> torch.Tensor:
-    real = torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient
-    return real[(0,) * real.dim()].view(_INTEGERS[real.itemsize])
-
-
-def _missing_like(inputs: torch.Tensor) -> torch.Tensor:
-    gradient = torch.zeros_like(inputs)
-    if gradient.numel():
-        _first_bits(gradient).fill_(_MISSING)
-    return gradient
-
-
-def _is_missing(gradient: torch.Tensor) -> bool:
-    return gradient.numel() > 0 and int(_first_bits(gradient)) == _MISSING
-
-
 class TorchChunks:
     """Implements `Chunks`.
 
@@ -156,7 +134,7 @@ class TorchChunks:
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """Dropout and noise are keyed by sample."""
-        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))]).to(self._torch_device)
+        ids = torch.from_numpy(batch.ids[self._domain.keyed(len(batch))])
         self._key_dropout(batch, ids)
         compute = self._chunks[chunk]
         if self._stage is not None:
@@ -184,9 +162,7 @@ class TorchChunks:
         """For the statistics of normalisation layers."""
         return without_samples(self.model)
 
-    def backward(
-        self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True
-    ) -> torch.Tensor | None:
+    def backward(self, forward_pass: TorchPass, gradient: Any, is_last: bool = True) -> Any:
         """Uses autograd."""
         self._add_in_place(not is_last)
         return self._backward(forward_pass, gradient, torch.autograd.backward)
@@ -203,7 +179,7 @@ class TorchChunks:
         if self._weight_gradients:
             self._weight_gradients.add_in_place = may
 
-    def backward_input(self, forward_pass: TorchPass, gradient: torch.Tensor | float) -> torch.Tensor | None:
+    def backward_input(self, forward_pass: TorchPass, gradient: Any) -> Any:
         """The layers save the data for the second half."""
 
         def first_half(result: torch.Tensor) -> None:
@@ -218,29 +194,27 @@ class TorchChunks:
         if forward_pass.weight_half is not None:
             forward_pass.weight_half.backward()
 
-    def _backward(
-        self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
-    ) -> torch.Tensor | None:
+    def _backward(self, forward_pass: TorchPass, gradient: Any, run: Callable[[torch.Tensor], None]) -> Any:
         """Blocks that compute their activations again drop the same elements, whatever passes came in between.
 
         In a job, raises ModelError if the previous chunks would get no gradient.
         """
         self._key_dropout(forward_pass.batch, forward_pass.ids)
-        if not isinstance(gradient, torch.Tensor):
+        if gradient is not None and not isinstance(gradient, torch.Tensor):
             if not forward_pass.result.requires_grad:
                 raise ModelError(
                     "the loss does not depend on the weights of the model: compute it from floating-point outputs, not "
                     "from the result of a comparison, argmax() or detach()"
                 )
             run(forward_pass.result * gradient)
-        elif forward_pass.result.requires_grad and not (self._stage and _is_missing(gradient)):
+        elif gradient is not None and forward_pass.result.requires_grad:
             run(_BeginWith.apply(forward_pass.result, gradient))  # type: ignore[no-untyped-call]
         inputs = forward_pass.inputs
         if inputs is None:
             return None
         if inputs.requires_grad and inputs.grad is None and self._trains_before(forward_pass.chunk):
             if self._stage and self._stage.chunks[forward_pass.chunk].may_detach:
-                return _missing_like(inputs)
+                return NoGradient(inputs.detach())
             raise ModelError(
                 "a part of the model returns no gradient to the previous one, which would not be trained: look for "
                 "detach() and for checkpoints with use_reentrant=True, or use parallel.pipeline=1"
