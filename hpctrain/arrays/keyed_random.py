@@ -16,6 +16,9 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.host_transfers import array_like
+from hpctrain.arrays.library import package_of
+
 _MASK = 0xFFFFFFFF
 _START = 0x9E3779B9  # any non-zero word: the hash of 0 is 0
 
@@ -27,8 +30,9 @@ def uniform(ids: Any, elements: Any, *keys: int) -> Any:
     default dtype, all of which represent them exactly).
 
     Args:
-        ids: (n,) int64, the key of each row: the numbers of the samples.
-        elements: (size,) int64, the key of each column: 0 .. size - 1, of the same library and device as `ids`.
+        ids: (n,) int64, the key of each row: the numbers of the samples. Like `elements`, or a NumPy array: then the
+            host hashes them, which saves a GPU 21 small kernels.
+        elements: (size,) int64, the key of each column: 0 .. size - 1, of the library and on the device of the result.
         keys: integers of up to 64 bits that all numbers share, e.g. seed, layer and epoch.
 
     Returns:
@@ -64,6 +68,8 @@ def _whole_numbers(ids: Any, elements: Any, *keys: int) -> Any:
     state: Any = _START
     for key in (*keys, ids):
         state = _absorb(state, key)
+    if package_of(state) != package_of(elements):
+        state = array_like(elements, state)
     return _mix(state[:, None] ^ _mix(elements ^ _START)) >> 8
 
 

@@ -68,6 +68,7 @@ class LayerBlocks:
 
     def split_layers(self, axes: ModelAxes) -> None:
         """By the rules of the layers."""
+        axes = axes.uncompared()
         tensor, shape = axes.tensor, self._own.input_shape
         if self._sequence_parallel:
             tensor = replace(tensor, positions=shape[0])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from math import nan
+
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.module import Array, ArrayModule, Module, Parameter, Saved
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
 
 
 class Embedding(Module):
@@ -20,21 +23,28 @@ class Embedding(Module):
 
     def __init__(self, xp: ArrayModule, num_tokens: int, width: int, dtype: str = "float32") -> None:
         super().__init__()
+        self._has_checked = False
         self._xp, self._num_tokens = xp, num_tokens
         self.weight = Parameter.zeros(xp, (num_tokens, width), dtype, is_table=True)
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """From (n, positions) int64 tokens, 0 to num_tokens - 1, to (n, positions, width).
 
-        Raises ModelError for others, which NumPy would count from the end, and CuPy from the beginning.
+        Raises ModelError for others, which NumPy would count from the end, and CuPy from the beginning. Training on a
+        GPU only waits for this check in its first pass; in later ones their vectors are NaN.
         """
-        self._check(x)
-        return self.weight.value[x], x
+        x, mark_unknown = self._checked(x)
+        return mark_unknown(self.weight.value[x]), x
 
-    def _check(self, tokens: Array) -> None:
-        is_none = (tokens < 0) | (tokens >= self._num_tokens)
-        if int(is_none.sum()):
-            raise ModelError(f"an embedding of tokens 0 to {self._num_tokens - 1} got {int(tokens[is_none][0])}")
+    def _checked(self, tokens: Array) -> tuple[Array, Change]:
+        """Tokens that exist, and a function for their vectors."""
+        is_known = (tokens >= 0) & (tokens < self._num_tokens)
+        if self.training and self._has_checked and gpu_arrays_of(tokens):
+            return tokens * is_known, lambda vectors: self._xp.where(is_known[..., None], vectors, vectors + nan)
+        if int(is_known.sum()) < tokens.size:
+            raise ModelError(f"an embedding of tokens 0 to {self._num_tokens - 1} got {int(tokens[~is_known][0])}")
+        self._has_checked = True
+        return tokens, keep
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[None, Saved]:
         return None, (gradient, saved)
@@ -70,12 +80,12 @@ class SplitEmbedding(Embedding):
 
     def _forward(self, x: Array) -> tuple[Array, Saved]:
         """See `Embedding`."""
-        self._check(x)
+        x, mark_unknown = self._checked(x)
         rows = x - self._first
         is_here = (rows >= 0) & (rows < len(self.weight.value))
         vectors = self.weight.value[rows * is_here]
         vectors *= is_here[..., None]
-        return self._after.forward(vectors), rows  # for backward, tokens of other ranks match no row here
+        return self._after.forward(mark_unknown(vectors)), rows  # for backward, other ranks' tokens match no row
 
     def _backward_input(self, gradient: Array, saved: Saved) -> tuple[None, Saved]:
         return super()._backward_input(self._after.backward(gradient), saved)

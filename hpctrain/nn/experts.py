@@ -24,6 +24,7 @@ from itertools import accumulate, pairwise
 from math import ceil, prod
 from typing import Any
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.arrays.parts import new_array
 from hpctrain.layout.blocks import block, blocks
 from hpctrain.nn.activation import GELU
@@ -164,7 +165,7 @@ class Experts(Module):
         before = (order < order[:, None]).astype(x.dtype)
         place = ((before @ chosen) * chosen).sum(axis=-1)
         places = num_places(positions, num_experts, self._capacity)
-        self.dropped = float((place >= places).sum()) / positions
+        self.dropped = as_scalar((place >= places).sum()) / positions
         # One-hot: which token is at which place, (n, places of all experts, positions).
         at_place = (place[:, :, None] == xp.arange(places)).astype(x.dtype)
         sent = (chosen[:, :, :, None] * at_place[:, :, None]).reshape(samples, positions, num_experts * places)

@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import prod
 from typing import Any
 
 from hpctrain.arrays.parts import new_array, take_part
@@ -41,7 +42,7 @@ def keep(array: Any) -> Any:
     return array
 
 
-def keep_each(arrays: Sequence[Any]) -> list[Any]:
+def keep_each(arrays: Sequence[Any], lengths: Sequence[int] = ()) -> list[Any]:
     """The same arrays, flattened."""
     return [array.reshape(-1) for array in arrays]
 
@@ -83,7 +84,7 @@ class TensorAxis:
         sum: returns the sum of their arrays, all of one shape, and may overwrite these. All of them.
         start_sum: starts such a sum, which runs while ranks compute. One at a time.
         all_to_all: sends `arrays[q]` to every rank q, and returns the arrays received from each, flattened. All of
-            them.
+            them. Its second argument has the lengths of the received arrays.
         positions: number of positions of each sequence that ranks divide between layers, a multiple of `size`; 0: each
             rank has all.
         features: number of features of each flattened sample, of which every rank gets a block; 0: each rank gets all.
@@ -93,7 +94,7 @@ class TensorAxis:
     size: int = 1
     sum: Change = keep
     start_sum: Start | None = None
-    all_to_all: Callable[[Sequence[Any]], list[Any]] = keep_each
+    all_to_all: Callable[..., list[Any]] = keep_each
     positions: int = 0
     features: int = 0
 
@@ -143,7 +144,7 @@ class TensorAxis:
         """From (n, own positions, features) to (n, positions, features)."""
         samples, _, features = own.shape
         whole = new_array(own, (samples, self.positions, features))
-        for cut, array in zip(blocks(self.positions, self.size), self.all_to_all([own] * self.size), strict=True):
+        for cut, array in zip(blocks(self.positions, self.size), self._swap([own] * self.size), strict=True):
             whole[:, cut] = array.reshape(samples, -1, features) if samples else own
         return whole
 
@@ -157,12 +158,16 @@ class TensorAxis:
                 f"ranks divide sequences of {self.positions} positions, but got one with {positions}: use "
                 "parallel.sequence_parallel=false"
             )
-        first, *others = self.all_to_all([partial[:, cut] for cut in blocks(positions, self.size)])
+        first, *others = self._swap([partial[:, cut] for cut in blocks(positions, self.size)])
         total = first.float() if first.itemsize == 2 else first  # 16-bit numbers are summed in 32 bits, as in `sum`
         for array in others:
             total = total + array
         total = total if total.dtype == partial.dtype else total.to(partial.dtype)
         return total.reshape(samples, positions // self.size, features)
+
+    def _swap(self, parts: Sequence[Any]) -> list[Any]:
+        """`all_to_all` for parts of one size."""
+        return self.all_to_all(parts, [prod(parts[0].shape)] * self.size)
 
     def gather(self, array: Any) -> Any:
         """The last axis of all ranks, joined; each has the same length."""

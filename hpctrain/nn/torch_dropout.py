@@ -74,13 +74,18 @@ class KeyedDropout(torch.nn.Dropout):
     def _is_keyed(self, input: torch.Tensor) -> bool:
         return self._ids is not None and input.dim() > 0 and len(self._ids) == len(input)
 
+    def _ids_for(self, input: torch.Tensor) -> np.ndarray | torch.Tensor:
+        assert self._ids is not None
+        if not (input.is_cuda and self._ids.is_cpu):
+            return self._ids.to(input.device)
+        with torch._C._DisableFuncTorch():  # inside a transform, tensors have no memory to read
+            return self._ids.numpy()
+
     @eager
     def _draw(self, input: torch.Tensor) -> torch.Tensor:
         """0 with probability p, else 1, for each element of the input."""
-        assert self._ids is not None
-        self._ids = self._ids.to(input.device)
         elements = self._number(torch.arange(input[:1].numel() if len(input) else 0, device=input.device))
-        kept: torch.Tensor = keep_mask(self._ids, elements, self.p, *self._keys_of_call())
+        kept: torch.Tensor = keep_mask(self._ids_for(input), elements, self.p, *self._keys_of_call())
         return kept.reshape(input.shape).to(input.dtype)
 
 
@@ -102,11 +107,12 @@ class Noise(KeyedDropout):
         super().__init__(0.0, seed=seed, name=name)
         self._size = size
 
+    @eager
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """From (n, features) to (n, size + features)."""
         if self._ids is not None and self._is_keyed(input):
             elements = torch.arange(self._size, device=input.device)
-            drawn = uniform(self._ids.to(input.device), elements, *self._keys_of_call())
+            drawn = uniform(self._ids_for(input), elements, *self._keys_of_call())
         else:
             drawn = torch.rand(len(input), self._size, device=input.device)
         return torch.cat([drawn.to(input.dtype) * 2 - 1, input], 1)

@@ -1,18 +1,25 @@
-"""The axes of the mesh on which ranks divide a model, in the form in which its layers use them."""
+"""The axes of the mesh on which ranks divide a model, in the form in which its layers use them.
+
+On GPUs the hosts compare each call of a user's layers before they queue it: a call of NCCL that another rank does not
+make would block the GPU, and with it any host that waits for a result, before it could report the cause.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
+from hpctrain.arrays.parts import new_array
 from hpctrain.collectives.all_reduce.split_phase import SplitPhaseSum
+from hpctrain.collectives.device import operations
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.neighbours import Neighbours
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
-from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.nn.tensor_axis import Start, TensorAxis
 
 
 @dataclass(frozen=True)
@@ -45,6 +52,30 @@ class ModelAxes:
         """Without the other ranks, for forecasts: the first rank has the largest part."""
         return cls(DomainAxis(size=domain), TensorAxis(size=tensor), ExpertAxis(size=experts), pipeline)
 
+    def uncompared(self) -> ModelAxes:
+        """For built-in layers, which make the same calls on all ranks: hosts queue them on GPUs without meeting."""
+        if not self.groups:
+            return self
+        domain, tensor, experts = self.domain, self.tensor, self.experts
+        of_domain, of_tensor, of_experts = (self.groups[axis] for axis in ("domain", "tensor", "experts"))
+        swap: Callable[..., Any] = domain.swap
+        start: Callable[..., Any] | None = tensor.start_sum
+        domain = replace(
+            domain,
+            swap=partial(swap, compare=False),
+            sum=partial(_sum, of_domain),
+            all_to_all=partial(_all_to_all, of_domain),
+        )
+        if start:  # not "central"
+            tensor = replace(
+                tensor,
+                start_sum=partial(start, compare=False),
+                sum=partial(_sum, of_tensor),
+                all_to_all=partial(_all_to_all, of_tensor),
+            )
+        experts = replace(experts, all_to_all=partial(_all_to_all, of_experts))
+        return replace(self, domain=domain, tensor=tensor, experts=experts)
+
     @property
     def ranks(self) -> RankGroup:
         """Those of `world`, or only this process."""
@@ -56,7 +87,13 @@ def tensor_axis(group: Group, communication: str = "distributed") -> TensorAxis:
     """`communication`: the setting `parallel.tensor_communication`. All ranks of the group."""
     if communication == "central":
         return TensorAxis(group.rank, group.size, partial(group.all_reduce, algorithm="naive"))
-    return TensorAxis(group.rank, group.size, group.all_reduce, SplitPhaseSum(group).start, group.all_to_all)
+    return TensorAxis(
+        group.rank,
+        group.size,
+        group.all_reduce,
+        partial(_start_sum, group, SplitPhaseSum(group).start),
+        group.all_to_all,
+    )
 
 
 def domain_axis(group: Group) -> DomainAxis:
@@ -67,3 +104,21 @@ def domain_axis(group: Group) -> DomainAxis:
 def expert_axis(group: Group) -> ExpertAxis:
     """All ranks of the group."""
     return ExpertAxis(group.rank, group.size, group.all_to_all)
+
+
+def _start_sum(group: Group, start: Start, array: Any, *, compare: bool = True) -> Callable[[], Any]:
+    if not (compare and group.may_transport(array)):
+        return start(array)
+    total = new_array(array, array.shape)
+    total[...] = array
+    return group.all_reduce_async(total).wait
+
+
+def _sum(group: Group, array: Any) -> Any:
+    return group.all_reduce_async(array, compare=False).wait() if group.transport(array) else group.all_reduce(array)
+
+
+def _all_to_all(group: Group, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> list[Any]:
+    if lengths and (transport := group.transport(arrays[0])):
+        return operations.all_to_all(transport, arrays, lengths).run()
+    return group.all_to_all(arrays, lengths)

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from math import nan
+from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.pipeline.executor import Chunks, Executor
 from hpctrain.parallel.plan import Plan
@@ -57,9 +60,17 @@ class StepPasses:
         """After an exception on this stage: see `Executor.cancel`."""
         self._executor.cancel()
 
+    def read(self, *others: Any) -> list[float]:
+        """Bring the metrics to the host, with one wait for the device; returns `others`, scalars that come along."""
+        metrics = self._executor.metrics
+        numbers = iter(read_scalars(chain(*metrics.values(), others)))
+        metrics.update({number: [*islice(numbers, len(sums))] for number, sums in metrics.items()})
+        return [*numbers]
+
     def metrics(self) -> dict[int, list[float]]:
-        """The sum of each metric for each micro-batch whose loss this rank has, by number. Waits for the device."""
-        return {number: [*map(float, sums)] for number, sums in self._executor.metrics.items()}
+        """The sum of each metric for each micro-batch whose loss this rank has, by number; see `read`."""
+        self.read()
+        return {number: [*sums] for number, sums in self._executor.metrics.items()}
 
     def sums(self) -> MetricSums:
         """This rank's share of the sums of the global batch: in a sum over all ranks each sample counts once."""

@@ -27,7 +27,7 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.checks.torch_same_samples import agree_on
+from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.domain.torch_functions import HANDLERS
 from hpctrain.parallel.domain.torch_hooked_rows import compute_hooked, hiding_rows
@@ -118,6 +118,7 @@ class SplitSamples:
         like = layers.like_functions if layers else {}
         self._handlers = {**HANDLERS, **{own: HANDLERS[of_torch] for own, of_torch in like.items()}}
         self._encoders = encoders_among(model.modules())
+        self._samples = SampleCheck(groups)
         self._may_call = False
         self._hook: Any = None
         self._kept = KeptActivations(())
@@ -241,9 +242,9 @@ class SplitSamples:
         return each_tensor(outputs, of_output)
 
     def agree(self, *samples: Any) -> None:
-        """See `agree_on`. All ranks of both axes."""
+        """See `SampleCheck.agree`. All ranks of both axes."""
         if self._groups:
-            agree_on(self.model, self._groups, *samples)
+            self._samples.agree(self.model, *samples)
 
     def take_over(self) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""

@@ -19,8 +19,6 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
-from hpctrain.parallel.checks.same_samples import check_same_samples
-from hpctrain.parallel.checks.torch_same_samples import checksum
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.forward_backward.torch_loss_weights import global_sums
@@ -191,7 +189,7 @@ def _agree_on_batch(
     if synchronizer.layers and plan.placement.num_stages > 1:  # otherwise the model compares them
         synchronizer.layers.agree(inputs, targets)
     if synchronizer.stage and synchronizer.stage.needs_inputs:
-        check_same_samples(plan.axes["pipeline"], checksum(inputs))
+        synchronizer.stage.samples.check(inputs)
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
     return Batch(inputs, targets, ids, global_size, key, 0, is_array=is_tensor), kind, divisor

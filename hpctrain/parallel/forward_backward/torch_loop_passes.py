@@ -67,7 +67,9 @@ class LoopChunks(TorchChunks):
 
     def _drawing_again(self, forward_pass: TorchPass) -> AbstractContextManager[object]:
         draws = forward_pass.draws
-        return self._draws.repeating(draws) if self._draws and draws and draws.keys else nullcontext()
+        if self._draws and draws and (draws.keys or draws.in_mode):
+            return self._draws.repeating(draws)
+        return nullcontext()
 
     def _in_loss(self) -> AbstractContextManager[object]:
         return self._stage.kept.in_loss() if self._stage and self._stage.kept else nullcontext()

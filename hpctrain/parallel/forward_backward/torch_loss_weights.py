@@ -7,6 +7,7 @@ from math import inf
 import numpy as np
 import torch
 
+from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.pipeline.torch_keyed_draws import next_key
@@ -53,7 +54,7 @@ def _sum(weights: torch.Tensor, num_samples: int) -> tuple[float, str]:
             0.0,
             f"{num_samples} samples, and weights of shape {tuple(weights.shape)} instead of ({num_samples}, ...)",
         )
-    total = float(weights.sum(dtype=torch.float64))
-    if not total < inf or bool((weights < 0).any()):
+    total, is_negative = read_scalars([weights.sum(dtype=torch.float64), (weights < 0).any()])
+    if not total < inf or is_negative:
         return 0.0, f"weights from {float(weights.min()):.6g} to {float(weights.max()):.6g}"
     return total, ""

@@ -7,6 +7,7 @@ notice. Only if these fail, or cannot be trusted, is `loss_fn` itself called for
 from __future__ import annotations
 
 import warnings
+from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -14,8 +15,10 @@ from typing import Any
 
 import torch
 
+from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
+from hpctrain.parallel.checks.torch_late_reads import LateReads
 from hpctrain.parallel.forward_backward.torch_additivity import AdditivityResult, check_additivity
 from hpctrain.parallel.forward_backward.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
@@ -47,6 +50,8 @@ class UserLoss:
         self._checks = True
         self._replayed = BoundedCache[Hashable, bool](_MOST_KNOWN)  # by signature: whether it needs no further test
         self._called = BoundedCache[Hashable, bool](_MOST_KNOWN)  # tested by calls: whether replays agree with them
+        self._paddings, self._signatures = LateReads(), deque[Hashable]()  # of calls on a GPU
+        self._untested: set[Hashable] = set()
 
     @contextmanager
     def calling(self, function: LossFunction, *, checks: bool = True) -> Iterator[None]:
@@ -88,7 +93,10 @@ class UserLoss:
         signature = recording.signature
         if self._replayed.get(signature):
             return
-        with_padding = signature, _padding(arguments[1])
+        padding = _padding(arguments[1])
+        if self._may_skip(signature, padding):
+            return
+        with_padding = signature, tuple(read_scalars(padding))
         if with_padding in self._replayed:
             return
         # In an evaluation the result itself may be a number that Python has counted.
@@ -108,6 +116,18 @@ class UserLoss:
             return
         found = test(partial(self._call_again, arguments), recorder.given[:num_given])
         self._conclude(found, kind, replays_agree=has_passed)
+
+    def _may_skip(self, signature: Hashable, padding: Sequence[torch.Tensor]) -> bool:
+        """On a GPU padding is read later, unless an earlier call had one that no test has seen."""
+        if signature not in self._replayed or not padding or not all(number.is_cuda for number in padding):
+            return False
+        self._untested |= {(self._signatures.popleft(), tuple(found)) for found in self._paddings.take()}
+        self._untested = {key for key in self._untested if key not in self._replayed}
+        if self._untested:
+            return False
+        self._signatures.append(signature)
+        self._paddings.add(torch.stack([number.double() for number in padding]))
+        return True
 
     def _call_again(self, arguments: Any, tensors: Sequence[torch.Tensor], _: int) -> tuple[torch.Tensor, list[Any]]:
         left = iter(tensors)
@@ -133,15 +153,14 @@ class UserLoss:
             self._called[kind] = replays_agree
 
 
-def _padding(targets: Any) -> Hashable:
-    """Changes when targets begin to have padding, which is their lowest or highest integer, 0 or NaN."""
-    return tuple(
-        (bool(x.eq(0).any()), bool(x.isnan().any()))
-        if x.is_floating_point() or x.is_complex()
-        else (int(x.min()), int(x.max()))
+def _padding(targets: Any) -> list[torch.Tensor]:
+    """Scalars that change when targets begin to have padding, which is their lowest or highest integer, 0 or NaN."""
+    pairs = (
+        (x.eq(0).any(), x.isnan().any()) if x.is_floating_point() or x.is_complex() else (x.min(), x.max())
         for x in tensors_in(targets)
         if x.numel()
     )
+    return [number for pair in pairs for number in pair]
 
 
 def _used(recorder: LossRecorder, recording: RecordedLoss) -> list[torch.Tensor | None]:

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.parallel.checks.torch_late_reads import LateReads
 from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
@@ -45,6 +46,8 @@ class ForwardChunk(ModuleChunk):
         self._not_needed: set[torch.nn.Module] = set()
         self._has_begun = False  # whether the pass has reached the first layer
         self._may_be_nan = False  # of itself, as where training diverges
+        self._has_trained = self._had_nan = False
+        self._nans = LateReads()
 
     def forward(self, x: Any) -> Any:
         """From the activations of the previous layer; the first chunk takes the inputs.
@@ -52,7 +55,7 @@ class ForwardChunk(ModuleChunk):
         Raises ModelError if the result depends on what only other chunks have.
         """
         result = self.compute(x)
-        if self._numbers.start and not self._may_be_nan and _has_nan(result):
+        if self._numbers.start and not self._may_be_nan and self._is_due(result) and _has_nan(result):
             self._may_be_nan = _has_nan(self._compute_with_zeros(x))
             if not self._may_be_nan:
                 raise ModelError(
@@ -62,6 +65,18 @@ class ForwardChunk(ModuleChunk):
                     "*self.layers, self.head]"
                 )
         return result
+
+    def _is_due(self, result: Any) -> bool:
+        """Whether to look for NaN at once. Training on a GPU does so in its first pass, and after one that had some."""
+        tensors = [*tensors_in(result)]
+        if self._had_nan or not (torch.is_grad_enabled() and all(tensor.is_cuda for tensor in tensors)):
+            return True
+        is_first, self._has_trained = not self._has_trained, True
+        self._had_nan = any(self._nans.take())
+        with torch._C.DisableTorchFunction():
+            for tensor in tensors:
+                self._nans.add(tensor.detach().sum().isnan())
+        return is_first or self._had_nan
 
     def assign(self, layers: Sequence[torch.nn.Module]) -> Sequence[torch.Tensor]:
         """The chunk also computes the others beside the list, perhaps with weights that it has for another purpose."""

@@ -22,6 +22,7 @@ from traceback import walk_stack
 from typing import Any, NoReturn, TypeVar
 
 import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.dropout import _DropoutNd
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -58,7 +59,7 @@ def in_trial(check: Callable[[], T]) -> T:
         return check()
     except ModelError:
         pass
-    with _KeyedOperators(None):
+    with _keying(None, None, on_gpu=torch.cuda.is_initialized()):  # type: ignore[no-untyped-call]
         return check()
 
 
@@ -196,7 +197,7 @@ class KeyedDraws:
         """Context of a pass, also of the backward one, which may compute activations again."""
         self._follow(draws)
         try:
-            with _KeyedOperators(draws, self._module) if draws.in_mode else nullcontext():
+            with _keying(draws, self._module, on_gpu=self._device.type == "cuda") if draws.in_mode else nullcontext():
                 yield
         finally:
             self._follow(None)
@@ -251,6 +252,13 @@ def _noting_blocks(blocks: Mapping[int, torch.nn.Module], draws: PassDraws) -> I
     finally:
         for hook in hooks:
             hook.remove()
+
+
+@contextmanager
+def _keying(draws: PassDraws | None, module: torch.nn.Module | None, *, on_gpu: bool) -> Iterator[None]:
+    """A GPU's fused attention draws its dropout inside the kernel, so it gives way to the plain one, as on a CPU."""
+    with sdpa_kernel(SDPBackend.MATH) if on_gpu else nullcontext(), _KeyedOperators(draws, module):
+        yield
 
 
 class _KeyedOperators(TorchDispatchMode):

@@ -6,7 +6,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from traceback import walk_stack
 from typing import Any, NoReturn
@@ -18,6 +18,7 @@ import torch
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.errors import HpctrainError, ModelError
+from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.parts.torch_part import TensorPart, plain
@@ -87,6 +88,11 @@ class LoopStage:
             module._register_state_dict_hook(_only_own),
             module.register_load_state_dict_post_hook(partial(_others_not_missing, beside)),
         ]
+
+    @cached_property
+    def samples(self) -> SampleCheck:
+        """For stages that all compute with the inputs."""
+        return SampleCheck([self._stages])
 
     def check_modes(self) -> None:
         """Raise ModelError for layers, of any stage, that would use the statistics of a micro-batch."""

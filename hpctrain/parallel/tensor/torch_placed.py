@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
 
 import torch
@@ -26,7 +26,7 @@ from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
-from hpctrain.parallel.checks.torch_same_samples import agree_on
+from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.parallel.tensor.placements import (
@@ -404,9 +404,13 @@ class PlacedLayers:
         return SplitLogits.of(changed, output.classes) if len(changed) else changed  # no loss is computed without any
 
     def agree(self, *given: Any) -> None:
-        """See `agree_on`. All ranks of the axis."""
+        """See `SampleCheck.agree`. All ranks of the axis."""
         with torch._C.DisableTorchFunction():  # on the domain axis, compare only the rows of this rank
-            agree_on(self.model, [self._group], *given)
+            self._samples.agree(self.model, *given)
+
+    @cached_property
+    def _samples(self) -> SampleCheck:
+        return SampleCheck([self._group])
 
 
 @dataclass(frozen=True)

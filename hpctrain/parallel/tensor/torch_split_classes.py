@@ -184,7 +184,8 @@ def cross_entropy(
         return loss.view(targets.shape) if reduction == "none" else loss
     classes, logits = outputs.classes, outputs.plain()
     counted = targets != ignore_index
-    if is_transformed() or reduction == "none":  # under vmap, neither shapes nor the code may depend on values
+    # Under vmap, neither shapes nor the code may depend on values; on a GPU, the host would wait for them.
+    if is_transformed() or logits.is_cuda or reduction == "none":
         each = _losses(logits, targets * counted, classes, label_smoothing).masked_fill(~counted, 0)
         return each if reduction == "none" else each.sum() / counted.sum() if reduction == "mean" else each.sum()
     wanted = targets[counted]
