@@ -13,6 +13,7 @@ from hpctrain.schedules.instructions import (
     BackwardInput,
     BackwardWeight,
     Data,
+    Exchange,
     Forward,
     Instruction,
     Pass,
@@ -97,6 +98,8 @@ class PassLog:
 
 def _name(instruction: Instruction) -> str:
     """E.g. "forward 3 of chunk 1", "send gradient 2 of chunk 0": the micro-batch first, because viewers cut names."""
+    if isinstance(instruction, Exchange):
+        return f"exchange with stage {instruction.peer}"
     if isinstance(instruction, Reduce):
         return f"reduce chunk {instruction.chunk}"
     its: Pass | Data = instruction if isinstance(instruction, Pass) else instruction.data
