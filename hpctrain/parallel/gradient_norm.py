@@ -1,27 +1,52 @@
-"""The norm of the gradient of a whole model, of which each rank has a part; gradient clipping."""
+"""The norm of the gradient of a whole model, of which each rank has a part; gradient clipping.
+
+On a device, norms and factors stay there, so that the host does not wait.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of
+from hpctrain.arrays.library import device_arrays_of, library_of, namespace_of, package_of
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.weight_partition import ReplicatedPartition
 from hpctrain.parallel.plan import Plan
 
 _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay the same
 
+Number = Any
+"""A float, or a 0-D float64 array on a device."""
 
-def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> float:
+
+def stays_on_device(plan: Plan) -> bool:
+    """Whether norms do. Reproducible sums need the fixed order of the host."""
+    return plan.device_array is not None and not plan.gradient_sync.is_reproducible
+
+
+def on_device(plan: Plan) -> AbstractContextManager[object]:
+    """Context for the functions of this module: CuPy computes on the current GPU, not on that of its arrays."""
+    like = plan.device_array
+    return nullcontext() if like is None else device_arrays_of(like).on_gpu_of(like)
+
+
+def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
     """The Euclidean norm of the whole gradient, bitwise identical on every rank. All ranks.
 
     `gradients`: 1-D arrays for what this rank's optimizer updates. If several stages, or several ranks on
     `plan.parts_axis`, have the same parameter, only one of them includes it.
     """
+    if stays_on_device(plan):
+        is_divided = plan.execution_mode.together and not isinstance(plan.partition, ReplicatedPartition)
+        total = _sum_of_squares(plan.device_array, gradients)
+        for axis in (*["data"] * is_divided, "pipeline", plan.parts_axis):
+            if plan.axes[axis].size > 1:
+                plan.axes[axis].all_reduce(total.reshape(1), Op.SUM)
+        return total**0.5
     norms = np.array([library_of(gradient).norm(gradient) for gradient in gradients])
     squares = norms * norms
     # first over a stage, because each divides its weights in its own way
@@ -32,46 +57,53 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> float:
     return math.sqrt(plan.axes[plan.parts_axis].all_reduce(square, Op.SUM)[0])
 
 
-def norm_of_whole(gradients: Sequence[Any]) -> float:
+def norm_of_whole(plan: Plan, gradients: Sequence[Any]) -> Number:
     """The Euclidean norm of a gradient that this rank has all of, in 1-D arrays."""
+    if stays_on_device(plan):
+        return _sum_of_squares(plan.device_array, gradients) ** 0.5
     return math.hypot(*(library_of(gradient).norm(gradient) for gradient in gradients))
 
 
-def scale_down(
-    plan: Plan, gradients: Sequence[Any], counted: Sequence[Any], clip_norm: float, left_scale: float = 1.0
-) -> float:
-    """Divide gradients by the loss scale, and clip them if `clip_norm` is not 0, in place. All ranks.
+def _sum_of_squares(like: Any, gradients: Sequence[Any]) -> Number:
+    """On the device of `like`. Each norm is computed in float32 at least."""
+    xp, gradients = namespace_of(like), [gradient for gradient in gradients if len(gradient)] or [like]
+    if package_of(like) == "cupy":
+        wide = map(device_arrays_of(like).flat, gradients)
+        norms = xp.stack([xp.linalg.norm(gradient) for gradient in wide]).astype(np.float64)
+    else:
+        found = []
+        for dtype in dict.fromkeys(gradient.dtype for gradient in gradients):  # one kernel for each
+            alike = [gradient.detach() for gradient in gradients if gradient.dtype == dtype]
+            found += xp._foreach_norm(alike, 2, xp.promote_types(dtype, xp.float32))
+        norms = xp.stack(found).double()
+    return (norms * norms).sum()
 
-    Returns their norm before clipping. `counted`: see `gradient_norm`. `left_scale`: a further factor of the
-    gradients, by which the optimizer divides them.
-    """
-    scale = plan.precision.loss_scale
-    norm = gradient_norm(plan, counted) / scale / left_scale
-    factor = (_clipping_factor(norm, clip_norm) if clip_norm else 1.0) / scale
-    if factor != 1.0:
-        for gradient in gradients:
+
+def clipping_factor(norm: Number, clip_norm: float) -> Number:
+    """At most 1; it is 1 for a norm that is NaN, and if `clip_norm` is 0."""
+    if clip_norm in (0, math.inf):
+        return 1.0
+    ratio = clip_norm / (norm + _TO_NORM)
+    return min(1.0, ratio) if not package_of(ratio) else namespace_of(ratio).where(ratio < 1, ratio, 1.0)
+
+
+def multiply(gradients: Iterable[Any], factor: Number) -> None:
+    """In place."""
+    if package_of(factor) or factor != 1.0:
+        for gradient in filter(len, gradients):
             gradient *= factor
-    return norm
 
 
-def clip_the_rest(
-    buffers: Sequence[Any], owned: Sequence[slice], clipped: Sequence[Any], norm: float, clip_norm: float
-) -> None:
-    """After `scale_down`, also clip what a loop can read of the gradient buffers, but this rank does not update.
+def not_updated(buffers: Sequence[Any], owned: Sequence[slice], updated: Sequence[Any]) -> Iterator[Any]:
+    """What a loop can read of the gradient buffers, but this rank's optimizer does not get.
 
-    `clipped`: their `owned` parts, or copies of these with more bits.
+    `updated`: their `owned` parts, or copies of these with more bits.
     """
-    if (factor := _clipping_factor(norm, clip_norm)) != 1.0:
-        for buffer, own, gradient in zip(buffers, owned, clipped, strict=False):
-            for rest in [buffer[: own.start], buffer[own.stop :]] if gradient.dtype == buffer.dtype else [buffer]:
-                rest *= factor
+    for buffer, own, gradient in zip(buffers, owned, updated, strict=False):
+        yield from [buffer[: own.start], buffer[own.stop :]] if gradient.dtype == buffer.dtype else [buffer]
 
 
-def _clipping_factor(norm: float, clip_norm: float) -> float:
-    return min(1.0, clip_norm / (norm + _TO_NORM))
-
-
-def sum_of_norms(plan: Plan, gradients: Sequence[Any]) -> float:
+def sum_of_norms(plan: Plan, gradients: Sequence[Any]) -> Number:
     """A number that is finite if the averaged gradients on this rank are, and their squares, which optimizers compute.
 
     `gradients`: 1-D arrays for what its optimizer updates. With a loss scale it is always 0: `Precision` handles
@@ -79,6 +111,8 @@ def sum_of_norms(plan: Plan, gradients: Sequence[Any]) -> float:
     """
     if plan.precision.scales:
         return 0.0
-    with np.errstate(over="ignore", invalid="ignore"):
+    with np.errstate(over="ignore", invalid="ignore"), on_device(plan):
         means = plan.gradient_sync.reduced_gradients(gradients)
+        if stays_on_device(plan):
+            return _sum_of_squares(plan.device_array, means)
         return sum((library_of(its).norm(its) for its in means), 0.0)

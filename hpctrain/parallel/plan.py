@@ -79,6 +79,7 @@ class Plan:
         channel: reserves it for this model.
         is_on_device: whether the model is on a GPU, or has a transport. Its parameters then keep their memory format,
             and are aligned in their buckets; the padding holds zeros.
+        device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
     """
 
     world: Group
@@ -102,6 +103,7 @@ class Plan:
     transport: DeviceTransport | None = None
     channel: ModelChannel | None = None
     is_on_device: bool = False
+    device_array: Any = None
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -250,6 +252,8 @@ class Plan:
         stages = axes["pipeline"].size
         like = like_weights(model)
         transport = None if like is None else axes["data"].transport(like)
+        is_on_device = transport is not None or is_on_gpu(model)
+        device_array = like if all(axes["pipeline"].comm.gather_objects(is_on_device and like is not None)) else None
         channel = None
         # Other strategies send after backward, and write state by buckets, which must fit on any device.
         if transport and settings.strategy == "all_reduce" and settings.compression == "none":
@@ -300,12 +304,13 @@ class Plan:
             bucket_bytes=0 if micro_batches else bucket_bytes,
             verify_every=verify_every,
             verify_action=verify_action,
-            notes=components.notes,
+            notes=(*components.notes, *_fallback_warnings(axes, device_array)),
             parts=parts or {},
             has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
             transport=transport,
             channel=channel,
-            is_on_device=transport is not None or is_on_gpu(model),
+            is_on_device=is_on_device,
+            device_array=device_array,
         )
 
     def cut_buckets(self, parameters: Sequence[BucketParameter]) -> list[list[Slot]]:
@@ -375,6 +380,16 @@ class Plan:
         if self.channel:
             self.channel.release()
         self.close_axes(self.axes, self.world)
+
+
+def _fallback_warnings(axes: Mapping[str, Group], device_array: Any) -> list[str]:
+    """Says so if "auto" has found no better path between GPUs than host memory. All ranks."""
+    groups = (axes[axis] for axis in ("data", "tensor", "experts", "pipeline") if axes[axis].size > 1)
+    if device_array is None or (group := next(groups, None)) is None or group.device_path != "auto":
+        return []
+    if not (path := group.describe_path(device_array)).startswith("staged"):
+        return []
+    return [f'arrays on GPUs go through host memory, which is slow: {path}. To accept that, set device_path="staged"']
 
 
 def _has_sync_batch_norm(model: Any) -> bool:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.parallel.adapters import trainable_of
@@ -17,7 +18,17 @@ from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.parallel.checks.verify import Verification
 from hpctrain.parallel.distributed_state import DistributedState
-from hpctrain.parallel.gradient_norm import clip_the_rest, gradient_norm, norm_of_whole, scale_down, sum_of_norms
+from hpctrain.parallel.gradient_norm import (
+    Number,
+    clipping_factor,
+    gradient_norm,
+    multiply,
+    norm_of_whole,
+    not_updated,
+    on_device,
+    stays_on_device,
+    sum_of_norms,
+)
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
@@ -53,8 +64,7 @@ class Synchronizer:
         plan: the components of the strategy.
         optimizers: of the model.
         num_steps: steps made by the first optimizer.
-        gradient_norm: of the whole model in the last step, before clipping; nan if it was not needed.
-        measures_norm: whether the next step computes it in any case; the same on all ranks that step together.
+        measures_norm: whether the next step computes `gradient_norm` in any case; alike on ranks that step together.
         join_hooks: which ranks have a batch.
         chunks: used by `forward_backward`, from its first call on.
         layers: the layers of a user's model that are divided among ranks.
@@ -85,6 +95,7 @@ class Synchronizer:
                 "distribute(..., read_gradients=False), and clip_norm=... to clip them; or use shard=optimizer"
             )
         self.plan = plan
+        plan.gradient_sync.read_gradients = read_gradients
         self.optimizers = one_or_more(optimizer)
         self._trainable = trainable = trainable_of(model, self.optimizers, plan, warn)
         self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
@@ -94,7 +105,9 @@ class Synchronizer:
         self.loop_state: LoopState | None = None
         self.unfreezing: Unfreezing | None = None
         self.num_steps = 0
-        self.gradient_norm, self.measures_norm = math.nan, False
+        self.measures_norm = False
+        self._norm: Number = math.nan
+        self._known_norm: float | None = None  # see `use_norm`
         self.settings: Parallel | None = None
         self.has_filler, self.num_fillers_left_out = False, 0
         self.join_hooks: JoinHooks = EvenSteps()
@@ -138,6 +151,12 @@ class Synchronizer:
     def trainable(self) -> Trainable:
         """The model and its optimizers on this rank."""
         return self._trainable
+
+    @property
+    def gradient_norm(self) -> float:
+        """Of the whole model in the last step, before clipping; nan if it was not needed. May wait for a GPU."""
+        self._norm = norm = float(self._norm)
+        return norm
 
     @property
     def strategy(self) -> str:
@@ -190,6 +209,7 @@ class Synchronizer:
 
     def meet(self, action: str) -> None:
         """In stages, raise ModelError unless all ranks have come for this action, after the same refusals."""
+        self._trainable.end_failed_pass()
         if self.meetings:
             self.meetings.require(action)
 
@@ -202,6 +222,7 @@ class Synchronizer:
 
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""
+        self._trainable.end_failed_pass()
         if self.layers and not self.meetings:
             require_in_step(self.plan.axes["domain"], "the start of forward_backward()")
         if self._loop_gradients:
@@ -230,6 +251,7 @@ class Synchronizer:
         try:
             yield
         except BaseException:
+            self._trainable.end_failed_pass()
             if loop_gradients:
                 self._has_raised = self._has_raised or self._passes > 0
                 loop_gradients.forget()
@@ -269,9 +291,9 @@ class Synchronizer:
         self._started = self._started or self._read_gradients or is_last
         temporary = self.plan.gradient_sync.temporary_buffers
         may_leave = self._started or bool(temporary and not temporary.last_for_step)
+        if may_leave and self.plan.gradient_sync.overlaps_backward:
+            may_leave = self._trainable.before_send(number)
         if may_leave:
-            if self.plan.gradient_sync.overlaps_backward:
-                self._trainable.before_send(number)
             self.plan.gradient_sync.start(number)
         return may_leave and self.plan.gradient_sync.overlaps_backward
 
@@ -282,8 +304,7 @@ class Synchronizer:
         self.plan.accumulation.end_pass(self._trainable)
         if self._read_gradients:
             self._average()
-            if self.plan.gradient_sync.state() and not math.isfinite(norm_of_whole(self._buffers)):
-                self.plan.gradient_sync.skip_step()  # the loop may go on: errors of compression must stay finite
+            self.plan.gradient_sync.skip_step_unless_finite(self._buffers)
         elif self._loop_gradients:
             self._loop_gradients.end_pass()
 
@@ -346,7 +367,7 @@ class Synchronizer:
         return notes
 
     @record_phase("optimizer.step()")
-    def average(self) -> float:
+    def average(self) -> Number:
         """Average gradients before ranks decide whether to use them: next must be a step, or `drop_step`.
 
         Returns a number that is finite if this rank's part of the mean is finite. All ranks that step together.
@@ -356,6 +377,21 @@ class Synchronizer:
         elif not self._to_step:
             self._notes, self._passes = self._exchange(), 0
         return sum_of_norms(self.plan, self._trainable.owned_buffers())
+
+    @record_phase("optimizer.step()")
+    def norm_for_step(self) -> Number | None:
+        """After `average`, the norm that the step needs on the host, if it is on a device. All ranks.
+
+        The caller reads it with its other results, in one wait, and passes it to `use_norm`.
+        """
+        if not (stays_on_device(self.plan) and (self.plan.precision.scales or self.measures_norm)):
+            return None
+        with on_device(self.plan):
+            return self._unscaled_norm(self.plan.gradient_sync.reduced_gradients(self.means()))
+
+    def use_norm(self, norm: float) -> None:
+        """Give the next step the value of `norm_for_step`."""
+        self._known_norm = norm
 
     @property
     def _steps_in_turn(self) -> bool:
@@ -406,16 +442,20 @@ class Synchronizer:
 
     def drop_step(self) -> None:
         """Discard the gradients of the last backward passes without a step. All ranks."""
+        self._trainable.end_failed_pass()
         if not self._to_step and self._notes is None:
             self.plan.gradient_sync.wait_for_started()
             self._finish(np.append(self._trainable.collect(), self._options.notes()))
         self.plan.gradient_sync.skip_step()
         self.plan.weight_sync.skip_step()
+        if self._to_step and not self.serves_loop:
+            self._trainable.forget_gradients()
         self._to_step.clear()
-        self._started, self._passes, self._notes = False, 0, None
+        self._started, self._passes, self._notes, self._known_norm = False, 0, None, None
 
     def _stepping(self) -> AbstractContextManager[object]:
         """A rank that has missed a backward pass would not update its part of the layers."""
+        self._trainable.end_failed_pass()
         action = f"optimizer.step() after {0 if self._has_raised else self._passes} backward passes"
         return self.layers.stepping(action) if self.layers else nullcontext()
 
@@ -450,7 +490,8 @@ class Synchronizer:
             if not self._rescale(self.plan.gradient_sync.reduced_gradients(gradients), self.optimizers[number]):
                 self.plan.gradient_sync.skip_step()
                 self._trainable.forget_gradients()
-        self._options.sample_weights()
+        if self.serves_loop or not self.plan.is_on_device:
+            self._options.sample_weights()
         self._trainable.restore_weights()
         if not self.plan.weight_sync.has_replicas or len(self._to_step) == len(self.optimizers):
             self.plan.weight_sync.before_step()
@@ -492,40 +533,53 @@ class Synchronizer:
         """Divide by the loss scale, and clip. Returns whether the gradients can be used for a step. All ranks."""
         precision = self.plan.precision
         left = getattr(optimizer, "grad_scale", None)  # GradScaler lets fused optimizers unscale gradients
-        left_scale = 1.0 if left is None else float(left)
+        left_scale = 1.0 if left is None else as_scalar(left) if stays_on_device(self.plan) else float(left)
         if not (self._clip_norm or precision.scales or self.measures_norm):
             if self.serves_loop and self._has_unused_means:
                 self._prepare_norm(optimizer, left_scale, is_scaled=left is not None)
             return True
-        norm = scale_down(self.plan, gradients, self._counted(gradients), self._clip_norm, left_scale)
+        norm, self._known_norm = self._known_norm, None
+        with on_device(self.plan):
+            norm = self._unscaled_norm(gradients) / left_scale if norm is None else norm
+            factor = clipping_factor(norm, self._clip_norm)
+            multiply(gradients, factor / precision.loss_scale)
+            if self._read_gradients:
+                multiply(not_updated(self._buffers, self._trainable.owned, gradients), factor)
         if self._has_unused_means:  # a further optimizer gets clipped gradients
-            self.gradient_norm, self._num_changes = norm, None
-        if self._read_gradients and self._clip_norm:
-            clip_the_rest(self._buffers, self._trainable.owned, gradients, norm, self._clip_norm)
-        if precision.scales:
-            self.plan.gradient_sync.rescale(precision.update(math.isfinite(norm)))
-        return math.isfinite(norm) or not precision.scales
+            self._norm, self._num_changes = norm, None
+        if not precision.scales:
+            return True
+        is_finite = math.isfinite(norm)
+        self.plan.gradient_sync.rescale(precision.update(is_finite))
+        return is_finite
 
-    def _prepare_norm(self, optimizer: Any, left_scale: float, *, is_scaled: bool) -> None:
+    def _unscaled_norm(self, gradients: Sequence[Any]) -> Number:
+        return gradient_norm(self.plan, self._counted(gradients)) / self.plan.precision.loss_scale
+
+    def _prepare_norm(self, optimizer: Any, left_scale: Number, *, is_scaled: bool) -> None:
         """A loop may ask for the norm after the step: compute it now only if the gradients will be gone. All ranks."""
         is_overwritten = is_scaled or getattr(optimizer, "defaults", {}).get("nesterov")
         are_copies = self.plan.precision.sixteen_bits and not self._read_gradients
         if (is_overwritten or are_copies) and self._has_means:
-            self.gradient_norm, self._num_changes = self._norm_of(self._gradients) / left_scale, None
+            self._norm, self._num_changes = self._norm_of(self._gradients) / left_scale, None
         else:
-            self.gradient_norm, self._num_changes = math.nan, self._trainable.num_gradient_changes()
+            self._norm, self._num_changes = math.nan, self._trainable.num_gradient_changes()
 
     @property
     def _has_means(self) -> bool:
         """Whether these ranks have the mean gradient, and not only parameter servers."""
         return self._read_gradients or not self.plan.weight_sync.has_optimizer_state
 
-    def _norm_of(self, means: Sequence[Any]) -> float:
+    def _norm_of(self, means: Sequence[Any]) -> Number:
         """Of the whole model. All ranks, unless each has whole gradients."""
-        return norm_of_whole(self._buffers) if self._read_gradients else gradient_norm(self.plan, self._counted(means))
+        with on_device(self.plan):
+            if self._read_gradients:
+                return norm_of_whole(self.plan, self._buffers)
+            return gradient_norm(self.plan, self._counted(means))
 
     def current_gradient_norm(self) -> float:
         """See `hpctrain.gradient_norm`."""
+        self._trainable.end_failed_pass()
         is_after_step = not self._passes and not self._has_unused_means
         if is_after_step and self._num_changes is None:
             return self.gradient_norm if self.num_steps else 0.0
@@ -543,12 +597,12 @@ class Synchronizer:
                     "gradient_norm() was called after the step, but the optimizer or zero_grad(set_to_none=False) has "
                     'overwritten its gradients: call it before step(), or use distribute(..., clip_norm=float("inf"))'
                 )
-            return self._norm_of(self._trainable.owned_buffers())
+            return float(self._norm_of(self._trainable.owned_buffers()))
         if self._read_gradients:
             self._trainable.take_changes()
         elif self._loop_gradients:
             self._loop_gradients.means(action, lambda: bool(self._to_step))
-        return self._norm_of(() if self._read_gradients else self.means()) / self.plan.precision.loss_scale
+        return float(self._norm_of(() if self._read_gradients else self.means())) / self.plan.precision.loss_scale
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:
@@ -572,6 +626,7 @@ class Synchronizer:
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""
+        self._trainable.end_failed_pass()
         if self.meetings:
             self.meetings.close()
         with self.state.with_plain_layers("hpctrain.close()"):

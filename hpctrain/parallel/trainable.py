@@ -33,12 +33,14 @@ class Bucket:
             during backward, only for the part that this rank owns.
         places: start and shape of each parameter.
         names: of each parameter.
+        orders: of the dims of each parameter in memory, the outermost first; () for C order.
     """
 
     weights: Any
     gradient_buffer: Any
     places: Places = ()
     names: Sequence[str] = ()
+    orders: Sequence[tuple[int, ...]] = ()
 
 
 class SplitLayers(Protocol):
@@ -215,8 +217,11 @@ class Trainable(Protocol):
     def marked(self) -> Sequence[str]:
         """Names of the parameters to which the first notes refer: whether each has a gradient."""
 
-    def before_send(self, number: int) -> None:
-        """Complete the gradient buffer of a full bucket, which is about to be sent during the pass."""
+    def before_send(self, number: int) -> bool:
+        """Complete the gradient buffer of a full bucket. Returns whether it may be sent before the pass ends."""
+
+    def end_failed_pass(self) -> None:
+        """If a pass has raised an exception, make sure that `BackwardHooks.raised` is not called later."""
 
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Copy this rank's gradients to the gradient buffers.

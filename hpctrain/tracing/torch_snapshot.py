@@ -10,6 +10,8 @@ from typing import NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
+from hpctrain.arrays.library import library_of
+from hpctrain.arrays.memory_order import axes_in_memory
 from hpctrain.tracing.torch_kept_tensors import containers_in, variables_of
 
 _SAMPLED = 256  # elements compared to detect a change through `.data`, which torch does not count
@@ -21,27 +23,39 @@ class Stamp(NamedTuple):
     tensor: torch.Tensor  # assigning to a buffer replaces it
     version: int
     address: int
-    sampled: torch.Tensor  # a view of a few elements; empty if that would need to wait for a GPU
+    sampled: torch.Tensor  # a view of a few elements; empty unless the tensor is dense
     values: torch.Tensor
 
     @classmethod
     def of(cls, tensor: torch.Tensor) -> Stamp:
         """The stamp of a tensor in its current state."""
-        can_look = tensor.device.type == "cpu" and tensor.is_contiguous()
-        sampled = tensor.detach().view(-1)[:: max(1, tensor.numel() // _SAMPLED)] if can_look else torch.empty(0)
+        stored = (
+            tensor.detach()
+            if tensor.is_contiguous() or tensor.is_sparse
+            else tensor.detach().permute(axes_in_memory(tensor))
+        )
+        can_look = not tensor.is_meta and stored.is_contiguous()
+        sampled = stored.view(-1)[:: max(1, tensor.numel() // _SAMPLED)] if can_look else torch.empty(0, device="cpu")
         return cls(tensor, tensor._version, tensor.data_ptr(), sampled, sampled.clone())
 
     def fits(self, tensor: torch.Tensor | None) -> bool:
-        """Whether `tensor` is the same, unchanged."""
-        is_same = tensor is self.tensor and tensor._version == self.version and tensor.data_ptr() == self.address
-        return is_same and torch.equal(self.sampled, self.values)
+        """Whether `tensor` is the same, unchanged. On a GPU the host waits."""
+        return self.is_of(tensor) and torch.equal(self.sampled, self.values)
+
+    def is_of(self, tensor: torch.Tensor | None) -> bool:
+        """Whether `tensor` is the same, and torch has counted no change."""
+        return tensor is self.tensor and tensor._version == self.version and tensor.data_ptr() == self.address
+
+    def differs(self) -> torch.Tensor:
+        """Whether the sampled values have changed: a bool on their device."""
+        return (self.sampled != self.values).any()
 
 
 class _Copy(NamedTuple):
     """The copy of a buffer.
 
     `stamp` is None in normalisation layers: torch changes their running statistics in every pass without counting it as
-    a change.
+    a change. And on a GPU, where a copy takes less time than the wait for a comparison.
     """
 
     tensor: torch.Tensor
@@ -63,14 +77,22 @@ class BufferSnapshot:
     @torch.no_grad()
     def take(self) -> None:
         """Copy the buffers that may have changed since the last time."""
+        reused: defaultdict[object, list[_Copy]] = defaultdict(list)  # by dtype and GPU: one kernel copies each list
         for module, copies in zip(self._modules, self._copies, strict=True):
             for name, tensor in module._buffers.items():
                 before = copies.get(name)
                 if tensor is None:
                     copies[name] = None
+                elif tensor.is_cuda and not tensor.is_sparse and not library_of(tensor).is_overlapping(tensor):
+                    if before and before.tensor is tensor and _kind(before.values) == _kind(tensor):
+                        reused[tensor.dtype, tensor.device].append(before)
+                    else:
+                        copies[name] = _Copy(tensor, tensor.clone(), None)
                 elif before is None or not before.fits(tensor):
                     stamp = None if isinstance(module, _NormBase) else Stamp.of(tensor)
                     copies[name] = _Copy(tensor, tensor.clone(), stamp)
+        for alike in reused.values():
+            torch._foreach_copy_([copy.values for copy in alike], [copy.tensor for copy in alike])
 
     @torch.no_grad()
     def put_back(self) -> None:
@@ -83,6 +105,10 @@ class BufferSnapshot:
                     module._buffers[name] = before.tensor
                     # Autograd may have kept running statistics, and would count the same values as a change.
                     (before.tensor if before.stamp else before.tensor.data).copy_(before.values)
+
+
+def _kind(tensor: torch.Tensor) -> object:
+    return tensor.shape, tensor.dtype, tensor.device
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -58,6 +58,10 @@ class NnTrainable:
         self._transient: TransientBuffers | None = None
         if temporary_buffers := plan.gradient_sync.temporary_buffers:
             self._transient = TransientBuffers(model, self._cuts, self._parameters, temporary_buffers)
+        self._full: FullBuckets | None = None
+        if plan.transport and plan.gradient_sync.overlaps_backward and not self._transient:
+            self._full = FullBuckets(model, self._cuts, self._parameters)
+            self._stop += self._full.stop
         self._gradients: dict[int, Any] = {}  # for each parameter, its view of a gradient buffer
         self.buckets = [self._fill_bucket(slots, plan) for slots in self._cuts]
         self.owned = [plan.partition.owned(len(b.weights), b.weights.itemsize) for b in self.buckets]
@@ -100,7 +104,9 @@ class NnTrainable:
                 parameter.gradient = self._gradients[slot.index] = _moved(
                     parameter.gradient, gradient_buffer, slot.start
                 )
-        return Bucket(weights, gradient_buffer, places, [self._named[slot.index][0] for slot in slots])
+        return Bucket(
+            weights, gradient_buffer, places, [self._named[slot.index][0] for slot in slots], [()] * len(slots)
+        )
 
     def _keep_own_weights(self, on_demand: WeightsOnDemand) -> None:
         """Free the buckets, except for the part that this rank updates: the model has its weights only while it
@@ -169,8 +175,14 @@ class NnTrainable:
         """None: all parameters always have a gradient."""
         return []
 
-    def before_send(self, number: int) -> None:
-        """Does nothing: layers add to the gradient buffers."""
+    def before_send(self, number: int) -> bool:
+        """Unless the loop has replaced the view of a gradient."""
+        return self._transient is not None or all(
+            self._parameters[slot.index].gradient is self._gradients[slot.index] for slot in self._cuts[number]
+        )
+
+    def end_failed_pass(self) -> None:
+        """Does nothing: the next pass notices it, in the same thread."""
 
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """The notes are whether gradients of the last step are left, and 1 for this rank.
@@ -200,7 +212,9 @@ class NnTrainable:
             parameter.gradient = view
 
     def serve_loop(self, model: Any, synchronizer: Any, *, are_whole: bool) -> None:
-        """Does nothing: gradients are plain arrays, which may be changed until they are collected and sent."""
+        """Gradients are plain arrays. Unless they `are_whole`, they may be changed until the step sends them."""
+        if self._full and not are_whole:
+            self._full.hold_all()
 
     def num_gradient_changes(self) -> int:
         """0: arrays do not count changes."""
@@ -252,7 +266,9 @@ class NnTrainable:
             parameter.value = seen
 
     def forget_gradients(self) -> None:
-        """Does nothing: gradients are set to 0 before each step anyway, because backward adds to them."""
+        """The loop sets gradients to 0 before each step, but a transport may have written to them afterwards."""
+        for bucket in self.buckets if self._full else ():
+            bucket.gradient_buffer[...] = 0
 
     def use_up_gradients(self) -> None:
         """The optimizer remembers whether zero_grad() is called."""
@@ -294,9 +310,13 @@ class NnTrainable:
         self._hooks.begin()
         self._are_means = False
         self._in_pass = True
+        if self._full:
+            self._full.begin(self._hooks.filled)
 
     def _end_pass(self) -> None:
         self._close_pass()
+        if self._full:
+            self._full.end()
         self._hooks.end()
 
     def _close_pass(self) -> None:
@@ -318,14 +338,11 @@ class TransientBuffers:
         self._uses = [0] * len(cuts)  # for each bucket, the number of uses by layers, each of which adds to a gradient
         self._filled: Callable[[int], object]
         self.stop: list[Callable[[], object]] = []  # each removes a callback
-        buckets = {parameters[slot.index]: number for number, slots in enumerate(cuts) for slot in slots}
-        for module, times in Counter(model.modules()).items():  # a layer may be used several times
-            if len(list(module.modules())) == 1 and module.named_parameters():
-                numbers = [buckets[parameter] for _, parameter in module.named_parameters()]
-                for number in numbers:
-                    self._uses[number] += times
-                self.stop.append(module.before_backward(partial(self._before, numbers)))
-                self.stop.append(module.after_backward(partial(self._after, numbers)))
+        for layer, times, numbers in _layers(model, cuts, parameters):
+            for number in numbers:
+                self._uses[number] += times
+            self.stop.append(layer.before_backward(partial(self._before, numbers)))
+            self.stop.append(layer.after_backward(partial(self._after, numbers)))
         self._left = [*self._uses]  # remaining uses in this pass
 
     def watch(self, filled: Callable[[int], object]) -> None:
@@ -363,6 +380,58 @@ class TransientBuffers:
         self._open.discard(number)
         for slot in self._cuts[number]:
             self._parameters[slot.index].gradient = None
+
+
+class FullBuckets:
+    """Reports when the last layer has added to a permanent gradient buffer, from the second pass on.
+
+    The first pass shows which layers are called more often than the model lists them. Their buckets are not reported,
+    nor any of a model with a user's own classes, which may add to gradients at any time.
+    """
+
+    def __init__(self, model: Any, cuts: Sequence[Sequence[Slot]], parameters: Sequence[Any]) -> None:
+        layers = [*_layers(model, cuts, parameters)]
+        self._uses = Counter(number for _, times, numbers in layers for number in numbers * times)
+        self._left: Counter[int] = Counter()  # remaining uses in this pass
+        self._is_first = True
+        self.stop = [layer.after_backward(partial(self._after, numbers)) for layer, _, numbers in layers]
+        in_layers = {parameter for layer, _, _ in layers for _, parameter in layer.named_parameters()}
+        self._held = {
+            number
+            for number, slots in enumerate(cuts)
+            if any(parameters[slot.index] not in in_layers for slot in slots)
+        }
+        if not all(type(module).__module__.startswith("hpctrain.") for module in model.modules()):
+            self.hold_all()
+
+    def hold_all(self) -> None:
+        """Report no bucket."""
+        self._held.update(self._uses)
+
+    def begin(self, filled: Callable[[int], object]) -> None:
+        """Begin a pass, in which `filled(number)` is called."""
+        self._filled, self._left = filled, self._uses.copy()
+
+    def end(self) -> None:
+        """The pass has ended without an exception."""
+        self._held.update(-self._left)
+        self._left, self._is_first = Counter(), False
+
+    def _after(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
+            self._left[number] -= 1
+            if not (self._left[number] or self._is_first or number in self._held):
+                self._filled(number)
+
+
+def _layers(
+    model: Any, cuts: Sequence[Sequence[Slot]], parameters: Sequence[Any]
+) -> Iterator[tuple[Any, int, list[int]]]:
+    """Each innermost module with parameters, how often the model lists it, and the bucket of each parameter."""
+    buckets = {parameters[slot.index]: number for number, slots in enumerate(cuts) for slot in slots}
+    for module, times in Counter(model.modules()).items():
+        if len(list(module.modules())) == 1 and module.named_parameters():
+            yield module, times, [buckets[parameter] for _, parameter in module.named_parameters()]
 
 
 def _without_values(array: Any) -> Any:

@@ -52,17 +52,22 @@ class Buffers:
 
     def note_agreement(self) -> None:
         """Record that all ranks have the same buffers now."""
-        self._stamps = {name: Stamp.of(tensor) for name, tensor in _named(self._own)}
+        self._stamps = {name: Stamp.of(tensor) for name, tensor in named_buffers(self._own)}
 
     def changed(self) -> list[str]:
         """Names of the buffers that this rank has changed since then, except those of normalisation layers."""
-        named, stamps = _named(self._own), self._stamps
+        named, stamps = named_buffers(self._own), self._stamps
         return [name for name, tensor in named if name not in stamps or not stamps[name].fits(tensor)]
 
-    @torch.no_grad()
-    def agree(self) -> None:
-        """Make changed buffers the same on all ranks. All ranks; raises ModelError on all of them."""
-        here = dict(_named(self._own))
+    def has_news(self) -> bool:
+        """Whether this rank has anything for `combine`."""
+        return bool(self.changed())
+
+    def combine(self, *, any_news: bool) -> None:
+        """Make changed buffers the same on all ranks, under `no_grad`. All ranks; raises ModelError on all of them."""
+        if not any_news:
+            return
+        here = dict(named_buffers(self._own))
         differing = self._differing(here, self.changed())
         if differing and self._must_be_alike:
             names = [name for name, tensor in here.items() if any(tensor is other for other in differing)]
@@ -79,9 +84,9 @@ class Buffers:
 
         All ranks.
         """
-        here = dict(_named([*self._own, *self._of_norms]))
+        here = dict(named_buffers([*self._own, *self._of_norms]))
         with torch.no_grad(), plain():
-            tensors = self._differing(here, [*self.changed(), *dict(_named(self._of_norms))])
+            tensors = self._differing(here, [*self.changed(), *dict(named_buffers(self._of_norms))])
             had = [] if for_good else [tensor.clone() for tensor in tensors]
             self._write(tensors)
         if for_good:
@@ -127,8 +132,8 @@ class Buffers:
             tensor.copy_(mean.view(tensor.shape))
 
 
-def _named(modules: Sequence[tuple[str, dict[str, torch.Tensor | None]]]) -> Iterator[tuple[str, torch.Tensor]]:
-    """Like `named_buffers`, but without searching all modules again."""
+def named_buffers(modules: Sequence[tuple[str, dict[str, torch.Tensor | None]]]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Like the method of a module, but without searching all modules again."""
     for prefix, buffers in modules:
         for name, tensor in buffers.items():
             if tensor is not None:
@@ -141,6 +146,12 @@ def _bytes(tensor: torch.Tensor) -> np.ndarray:
     return copied
 
 
+def statistics_of(model: torch.nn.Module) -> list[torch.Tensor]:
+    """The running means and variances of its normalisation layers."""
+    norms = (module for module in model.modules() if isinstance(module, _NormBase))
+    return [buffer for norm in norms for buffer in norm.buffers() if buffer.is_floating_point()]
+
+
 class Statistics:
     """Running means and variances of normalisation layers, averaged over ranks after each step.
 
@@ -151,13 +162,7 @@ class Statistics:
     """
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self.buffers = [
-            buffer
-            for module in model.modules()
-            if isinstance(module, _NormBase)
-            for buffer in module.buffers()
-            if buffer.is_floating_point()
-        ]
+        self.buffers = statistics_of(model)
         self.note_agreement()
 
     def note_agreement(self) -> None:
@@ -186,5 +191,5 @@ class Statistics:
         self._agreed = total[:-1] / total[-1]
         means = torch.split(torch.from_numpy(self._agreed), [its.numel() for its in self.buffers])
         for buffer, mean in zip(self.buffers, means, strict=True):
-            mean.copy_(mean.to(buffer.dtype))  # rounded like the buffer, which then need not be read back from a GPU
+            mean.copy_(mean.to(buffer.dtype))  # rounded like the buffer, with which the next `notes` compare it
             buffer.copy_(mean.view(buffer.shape))

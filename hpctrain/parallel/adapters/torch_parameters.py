@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod
@@ -193,6 +194,12 @@ class ParameterViews:
                 raise ModelError(
                     f'the weights "{name}" were {_kind(view)} when distribute() was called, and are '
                     f"{_kind(parameter)} now: change shape, dtype and device before distribute()"
+                )
+            if view.is_cuda and channels_last_order(parameter) and not channels_last_order(view):
+                warnings.warn(
+                    "weights keep the memory format that they had in distribute(): call "
+                    "model.to(memory_format=torch.channels_last) before it",
+                    stacklevel=2,
                 )
             view.copy_(parameter)
             parameter.data = view

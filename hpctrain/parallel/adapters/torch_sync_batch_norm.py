@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 
@@ -129,9 +130,10 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
         x = input.float() if input.itemsize == 2 else input
         others, shape = [0, *range(2, x.dim())], [-1, *[1] * (x.dim() - 2)]
         over_ranks, counted = Operator(replicas.sum, replicas.sum), slice(None if replicas.has_samples else 0)
-        own_count = x.new_full((1,), x[counted].numel() // x.shape[1], dtype=torch.float64)
-        sums = apply_operator(over_ranks, torch.cat([x[counted].sum(others).double(), own_count]))
-        count = int(sums[-1].detach())
+        own_count, own_sums = x[counted].numel() // x.shape[1], x[counted].sum(others).double()
+        sums = apply_operator(over_ranks, torch.cat([own_sums, own_sums.new_full((1,), own_count)]))
+        # Reading the count from a GPU would make the host wait.
+        count = int(sums[-1].detach() if x.is_cpu else replicas.group.all_reduce(np.array([own_count]))[0])
         if count == num_copies:
             raise ModelError(
                 "a SyncBatchNorm got one value for each channel from all ranks together, which has no variance: use "
@@ -150,10 +152,11 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
         """Update the running statistics as torch does."""
         assert self.num_batches_tracked is not None
         self.num_batches_tracked.add_(1)
-        momentum = 1 / int(self.num_batches_tracked) if self.momentum is None else self.momentum
+        momentum: Any = self.num_batches_tracked.double().reciprocal() if self.momentum is None else self.momentum
         for running, value in ((self.running_mean, mean), (self.running_var, variance * (count / max(count - 1, 1)))):
             if count and running is not None:
-                running.lerp_(value.to(running.dtype), momentum)
+                weight = momentum.to(running.dtype) if self.momentum is None else momentum
+                running.lerp_(value.to(running.dtype), weight)
 
 
 @cache

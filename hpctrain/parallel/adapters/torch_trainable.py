@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -22,7 +23,8 @@ from hpctrain.parallel.adapters.gradients.torch_gradient_graph import attach_gra
 from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHooks, Terms
 from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPasses, MissingGradients, gradients_of
 from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
-from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics
+from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statistics_of
+from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
@@ -88,6 +90,8 @@ class TorchTrainable:
         ]
         cuts = self._cuts = plan.cut_buckets(entries)
         orders = [channels_last_order(p) if plan.is_on_device and name not in plan.parts else () for name, p in named]
+        if plan.is_on_device:
+            orders = self._group.comm.gather_objects(orders)[0]
         in_order = {
             slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop, orders[slot.index])
             for number, slots in enumerate(cuts)
@@ -113,7 +117,9 @@ class TorchTrainable:
                 pieces = [[piece.weights for piece in its] for its in step.pieces]
             connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
         self._views = ParameterViews(self._names, self._parameters)
-        self._statistics = Statistics(model)
+        self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
+        self._combines_buffers = self._shares_buffers and self._group.size > 1
+        self._statistics, self._buffers = self._make_buffers(plan)
         self.state = TorchState(
             model,
             self._names,
@@ -129,12 +135,14 @@ class TorchTrainable:
             weights, own = [bucket.weights for bucket in self.buckets], [part.weights for part in self._parts]
             self._on_demand.watch(model, self._places, weights, own)
         self._state_changed = [False] * len(optimizers)
-        must_be_alike = plan.gradient_sync.is_reproducible
-        self._buffers = Buffers(model, self._statistics, self._group, plan.num_readers, must_be_alike=must_be_alike)
-        self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._num_in_bucket = [len(slots) for slots in cuts]
         self._missing: list[int] = []  # for each bucket, number of gradients that the current pass has not computed yet
         self._left: set[int] = set()  # buckets that are already being summed in this pass
+        # Reentrant checkpoints may compute a gradient in several parts. The first pass on a transport shows which do.
+        self._learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
+        self._computed: set[torch.Tensor] = set()  # in that pass
+        self._in_parts: set[int] = set()  # their buckets, which are sent after backward
+        self._dropping = threading.RLock()
         self._is_partial = False  # whether the last pass was that of a reentrant checkpoint, for some layers only
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
         self._handles: list[Any] = [SyncedLayers(model, plan)]  # and hooks
@@ -166,7 +174,18 @@ class TorchTrainable:
             view = self._places[slot.index].view(seen)
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
-        return Bucket(weights, gradient_buffer, places, [self._names[slot.index] for slot in slots]), part
+        names, orders = [self._names[slot.index] for slot in slots], [self._places[slot.index].order for slot in slots]
+        return Bucket(weights, gradient_buffer, places, names, orders), part
+
+    def _make_buffers(self, plan: Plan) -> tuple[Statistics, Buffers]:
+        model, group, must_be_alike = self._model, self._group, plan.gradient_sync.is_reproducible
+        if plan.is_on_device and len({buffer.device for buffer in statistics_of(model)}) <= 1:
+            statistics: Statistics = DeviceStatistics(model, group if self._combines_buffers else None)
+        else:
+            statistics = Statistics(model)
+        if plan.is_on_device and self._combines_buffers and not must_be_alike:
+            return statistics, DeviceBuffers(model, statistics, group, plan.num_readers)
+        return statistics, Buffers(model, statistics, group, plan.num_readers, must_be_alike=must_be_alike)
 
     def _make_step(self, optimizer: torch.optim.Optimizer, plan: Plan) -> OptimizerStep:
         if plan.partition.is_whole and (not plan.precision.sixteen_bits or why_not_sharded(self._model, optimizer)):
@@ -210,10 +229,13 @@ class TorchTrainable:
         """All trained parameters."""
         return self._names
 
-    def before_send(self, number: int) -> None:
+    def before_send(self, number: int) -> bool:
         """Rounds the float32 sums of several passes."""
+        if self._learns_parts or number in self._in_parts:
+            return False
         if isinstance(self._gradients, GradientsOfPasses):
             self._gradients.round_sums(self._parameters[slot.index] for slot in self._cuts[number])
+        return True
 
     @on_plain_tensors
     def collect(self, *, adds_to_means: bool = False) -> Notes:
@@ -227,7 +249,7 @@ class TorchTrainable:
         are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
         is_partial = self._is_partial or bool(typed and typed.has_other_passes)
         marks = self._marks = self._gradients.collect()
-        is_whole, has_changed = any(marks) and not is_partial, bool(self._buffers.changed())
+        is_whole, has_changed = any(marks) and not is_partial, self._combines_buffers and self._buffers.has_news()
         flags = is_whole, 1, self._has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
 
@@ -252,8 +274,8 @@ class TorchTrainable:
         self._missing_gradients.report(np.flatnonzero(marks < active).tolist(), self._marks)
         self._gradients.hand_back((marks > 0).tolist())
         self._statistics.take(statistics)
-        if changed_buffers[0] and self._shares_buffers:
-            self._buffers.agree()
+        if self._combines_buffers:
+            self._buffers.combine(any_news=bool(changed_buffers[0]))
 
     def owned_buffers(self) -> Sequence[torch.Tensor]:
         """For temporary buffers only this part is kept."""
@@ -371,6 +393,8 @@ class TorchTrainable:
         """Autograd reports each gradient, after all hooks of its parameter, and calls back at the end of a pass."""
         self._hooks = hooks
         self._statistics.note_agreement()  # all ranks now have those of rank 0
+        with plain():
+            self._buffers.note_agreement()
         # Hooks must not refer to the model: the garbage collector does not see references held by autograd.
         here = weakref.ref(self)
 
@@ -426,6 +450,10 @@ class TorchTrainable:
                 "backward() computes the gradient of a layer in several parts, but the first part has already been "
                 "sent: if the model calls torch.utils.checkpoint, use use_reentrant=False"
             )
+        if self._learns_parts:
+            if parameter in self._computed:
+                self._in_parts.add(place.bucket)
+            self._computed.add(parameter)
         self._gradients.move(place)
         self._missing[place.bucket] -= 1
         if self._missing[place.bucket] == 0:
@@ -451,12 +479,13 @@ class TorchTrainable:
         if self._user_hooks and not self._user_hooks.terms.of_micro_batches:
             self._user_hooks.wrap(ran=parameter)
         self._missing, self._left, self._graphs = [*self._num_in_bucket], set(), {}
+        self._computed.clear()
         end = partial(self._end_pass)
         self._pass = weakref.ref(end, partial(_on_dropped, weakref.ref(self)))
         torch.autograd.Variable._execution_engine.queue_callback(end)
 
     def _end_pass(self) -> None:
-        self._pass = None
+        self._pass, self._learns_parts = None, False
         self._close_buckets()
         if self._on_demand:
             self._on_demand.end_pass()
@@ -472,20 +501,27 @@ class TorchTrainable:
             if missing:
                 self._gradients.close(number)
 
-    def _drop_pass(self) -> None:
-        """The pass raised an exception: discard its gradients, and those of earlier passes in this step."""
-        self._pass = None
-        self._has_raised = True
-        self._close_buckets()
-        self.forget_gradients()
-        self._hooks.raised()
+    def end_failed_pass(self) -> None:
+        """On a GPU, autograd's thread may discard its callback only after the exception has reached the loop."""
+        if torch._C._current_graph_task_id() == -1:
+            self._drop_pass(self._pass)
+
+    def _drop_pass(self, failed: weakref.ref[Any] | None) -> None:
+        """The pass raised an exception: discard its gradients, and those of earlier passes in this step. Any thread."""
+        with self._dropping:
+            if failed is None or failed is not self._pass:
+                return
+            self._pass = None
+            self._has_raised = True
+            self._close_buckets()
+            self.forget_gradients()
+            self._hooks.raised()
 
 
 def _on_dropped(trainable: weakref.ref[TorchTrainable], dropped: weakref.ref[Any]) -> None:
     """Called if autograd discards the callback for the end of a pass."""
-    its = trainable()
-    if its is not None and its._pass is dropped:
-        its._drop_pass()
+    if (alive := trainable()) is not None:
+        alive._drop_pass(dropped)
 
 
 def _untracked(model: torch.nn.Module, parameter: torch.Tensor) -> str:

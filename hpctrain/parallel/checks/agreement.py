@@ -7,12 +7,13 @@ hashes differ. The description also raises errors for what no strategy supports.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from math import isfinite
+from math import isfinite, isnan, nan
 from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import dtype_name, gpu_arrays_of
+from hpctrain.arrays.late_read import LateRead
+from hpctrain.arrays.library import dtype_name, gpu_arrays_of, namespace_of
 from hpctrain.collectives.agreement import are_equal, fingerprint, moments
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named, ranks_by_text
@@ -93,7 +94,7 @@ class OptionAgreement:
     Each rank adds to the notes that are summed in every average anyway: 1, and the `moments` of three numbers. The
     first is the checksum of the options. The second is the number of the average: if a rank skips a backward pass, its
     next one would be combined with the previous one of the others. The third is a sum over weights, because a loop may
-    change these between steps.
+    change these between steps. A sum on a GPU is NaN until it has arrived, and is compared once all ranks have theirs.
     """
 
     num_notes = NUM_AGREEMENT_NOTES
@@ -107,25 +108,28 @@ class OptionAgreement:
         self._num_steps = num_steps
         self._seen_weights = trainable.seen_weights
         has_one_model = plan.execution_mode.together and not plan.weight_sync.has_replicas
-        are_read = has_one_model and not plan.weight_sync.on_demand
-        self._names = [
-            name
-            for bucket in trainable.buckets
-            for name in bucket.names
-            if are_read and gpu_arrays_of(bucket.weights) is None  # reading one from a GPU takes as long as a step
-        ]
+        are_read = has_one_model and not plan.weight_sync.on_demand and plan.axes["data"].size > 1
+        self._names = [name for bucket in trainable.buckets for name in bucket.names if are_read]
+        self._num_late_sums = 0  # they take turns by their own number, because steps may pass in between
+        self._late_sum: LateRead | None = None
         self._sample = "", 0.0  # the name of some weights, and their sum
         self._num_averages = 0
         self._options = OptionsChecksum()
 
     def sample_weights(self) -> None:
         """Add up some weights, of each parameter in turn. Called before each step: the loop may have changed them."""
-        if self._names:
-            turn, name = divmod(self._num_steps(), len(self._names))
-            flat = self._seen_weights(self._names[name]).reshape(-1)
+        if self._names and not self._late_sum:
+            turn, number = divmod(self._num_late_sums or self._num_steps(), len(self._names))
+            flat = self._seen_weights(name := self._names[number]).reshape(-1)
             stride = len(flat) // _MOST_SAMPLES + 1
-            total = float(abs(flat[turn % stride :: stride]).sum())
-            self._sample = self._names[name], total if isfinite(total) else 0.0
+            sampled = flat[turn % stride :: stride]
+            if arrays := gpu_arrays_of(flat):
+                with arrays.on_gpu_of(flat):
+                    self._late_sum = LateRead(namespace_of(flat).linalg.norm(arrays.flat(sampled), 1))
+                self._sample = name, nan
+                self._num_late_sums += 1
+            else:
+                self._sample = name, _finite(abs(sampled).sum())
 
     def notes(self, has_batch: bool = True) -> tuple[float, ...]:
         """The `num_notes` numbers that this rank adds to the next average; zeros if it has no batch."""
@@ -133,6 +137,8 @@ class OptionAgreement:
         if not has_batch:
             return (0.0,) * self.num_notes
         place = float(_AVERAGES * self._num_steps() + self._num_averages & 0xFFFF)
+        if self._late_sum and (arrived := self._late_sum.poll()) is not None:
+            self._sample = self._sample[0], _finite(arrived)
         _, total = self._sample
         return 1, *moments(self._options.of(self._optimizers)), *moments(place), *moments(total)
 
@@ -145,7 +151,9 @@ class OptionAgreement:
                 "gradients: if some ranks have no samples for a pass, use distribute(..., read_gradients=False, "
                 "accumulate_batches=...); if they have different numbers of batches, use hpctrain.uneven(model)"
             )
-        if not are_equal(num_ranks, weights, _DRIFT):
+        if not isnan(weights[0]):
+            self._late_sum = None
+        if not isnan(weights[0]) and not are_equal(num_ranks, weights, _DRIFT):
             raise ModelError(
                 f'ranks have different weights "{self._sample[0]}": if the loop changes weights, make the same change '
                 "on all ranks. If only one rank knows the new values, send them first: world.broadcast(tensor)"
@@ -161,6 +169,10 @@ class OptionAgreement:
             f"options of the optimizer differ between ranks: {sides(self._gather(own))}. If a scheduler uses "
             'the loss, pass the mean over all ranks: world.all_reduce(loss.detach().clone(), "mean")'
         )
+
+
+def _finite(total: Any) -> float:
+    return number if isfinite(number := float(total)) else 0.0
 
 
 def describe(model: Any, optimizers: Sequence[Any]) -> Description:

@@ -15,12 +15,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import prod
 from typing import Any
 from zlib import crc32
 
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, host_buffer, library_of
+from hpctrain.arrays.memory_order import axes_in_memory, laid_out
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.rank_ranges import named
@@ -139,7 +141,7 @@ class Verification:
                 own = slice(start - place.start, stop - place.start)
                 length = place.stop - place.start
                 for kind, array in sorted(state.get(name, {}).items()):
-                    flat = array.reshape(-1)
+                    flat = (laid_out(array, axes_in_memory(array)) if array.ndim > 3 else array).reshape(-1)  # a view
                     others[f"{name} ({kind})"] = flat[own] if len(flat) == length else flat
         return [(crc32(repr(common).encode()), weights), (crc32(repr(kept).encode()), others)]
 
@@ -200,10 +202,8 @@ def _is_held_twice(rows: np.ndarray) -> bool:
 def _in_order_of_model(trainable: Trainable) -> Iterator[tuple[int, slice, str]]:
     """Bucket, position and name of each parameter; the last bucket has the first ones."""
     for number, bucket in reversed([*enumerate(trainable.buckets)]):
-        starts = [start for start, _ in bucket.places]
-        stops = [*starts[1:], len(bucket.weights)]
-        for start, stop, name in reversed([*zip(starts, stops, bucket.names, strict=True)]):
-            yield number, slice(start, stop), name
+        for (start, shape), name in reversed([*zip(bucket.places, bucket.names, strict=True)]):
+            yield number, slice(start, start + prod(shape)), name
 
 
 def _pass_on(comm: Communicator, buffer: np.ndarray, difference: Difference) -> None:

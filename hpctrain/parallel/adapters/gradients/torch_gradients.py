@@ -262,10 +262,11 @@ def _changed_as(rounded: torch.Tensor, exact: torch.Tensor) -> torch.Tensor:
     `rounded`.
     """
     copy = exact.to(rounded.dtype)
-    if torch.equal(copy, rounded):
+    if copy.is_cpu and torch.equal(copy, rounded):
         return exact
-    copy = copy.float()
-    return torch.where((copy != 0) & copy.isfinite(), exact * (rounded.float() / copy), rounded.float())
+    is_same, copy = (copy == rounded).all(), copy.float()
+    changed = torch.where((copy != 0) & copy.isfinite(), exact * (rounded.float() / copy), rounded.float())
+    return torch.where(is_same, exact, changed)
 
 
 class GradientsOfPasses(GradientsAddedToMeans):

@@ -6,8 +6,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import isfinite
 from typing import Any, Protocol, TypeVar
 
+from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
@@ -49,12 +51,14 @@ class GradientSync(Protocol):
         is_reproducible: whether the sum is bitwise identical for any number of ranks. Then nothing else in the model
             may depend on which rank has which sample.
         has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
+        read_gradients: whether each pass ends with `finish_everywhere`; set before buffers are allocated.
     """
 
     overlaps_backward: bool
     fewest_buckets: int
     is_reproducible: bool
     has_node_state: bool
+    read_gradients: bool
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers | None:
@@ -108,6 +112,9 @@ class GradientSync(Protocol):
     def skip_step(self) -> None:
         """Called if no step is made with the last mean."""
 
+    def skip_step_unless_finite(self, means: Sequence[Any]) -> None:
+        """Keep the `state` finite, for a loop that goes on after such means."""
+
     def rescale(self, factor: float) -> None:
         """Called if the loss scale, and with it all gradients, is multiplied by this factor."""
 
@@ -131,6 +138,7 @@ class StatelessGradientSync:
     fewest_buckets = 1
     is_reproducible = False
     has_node_state = False
+    read_gradients = False
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -171,6 +179,11 @@ class StatelessGradientSync:
 
     def skip_step(self) -> None:
         """Does nothing."""
+
+    def skip_step_unless_finite(self, means: Sequence[Any]) -> None:
+        """Only looks at them if there is a state."""
+        if self.state() and not all(isfinite(library_of(mean).norm(mean)) for mean in means):
+            self.skip_step()
 
     def rescale(self, factor: float) -> None:
         """Does nothing."""
