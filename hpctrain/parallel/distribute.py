@@ -16,7 +16,7 @@ from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.world import init
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
-from hpctrain.parallel.memory import is_torch, why_not_sharded
+from hpctrain.parallel.memory import is_torch, like_weights, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.pipeline.copies import copies_in_stages, whole_copies
@@ -172,6 +172,8 @@ def distribute_with(
     parallel, training, comm, seed = settings
     keep_state_whole, was_whole = _state_keeper(model, optimizer), not _is_deferred(model)
     placed = placements if placements is not None else own_placements(model) if parallel.tensor != 1 else {}
+    if not is_torch(model):  # ranks with a torch module have compared its devices
+        group.agree_on_path(like_weights(model))
     mesh = Plan.fit(parallel, group.size, group.topology.nodes)
     if placed or mesh.axes["tensor"] > 1:
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)

@@ -251,9 +251,8 @@ class Plan:
         kinds = Precision(precision)
         stages = axes["pipeline"].size
         like = like_weights(model)
+        is_on_device, device_array = _agree_on_devices(world, axes, like, has_gpu=is_on_gpu(model))
         transport = None if like is None else axes["data"].transport(like)
-        is_on_device = transport is not None or is_on_gpu(model)
-        device_array = like if all(axes["pipeline"].comm.gather_objects(is_on_device and like is not None)) else None
         channel = None
         # Other strategies send after backward, and write state by buckets, which must fit on any device.
         if transport and settings.strategy == "all_reduce" and settings.compression == "none":
@@ -380,6 +379,17 @@ class Plan:
         if self.channel:
             self.channel.release()
         self.close_axes(self.axes, self.world)
+
+
+def _agree_on_devices(world: Group, axes: Mapping[str, Group], like: Any, *, has_gpu: bool) -> tuple[bool, Any]:
+    """`Plan.is_on_device` and `device_array`. Ranks of a stage need the same buckets, also if only some have a GPU."""
+    stage, has_array = axes["pipeline"].rank, like is not None
+    gathered = world.comm.gather_objects((stage, has_array, has_gpu or (has_array and world.may_transport(like))))
+    if len({has_device for _, has_weights, has_device in gathered if has_weights}) > 1:
+        for group in (world, *axes.values()):
+            group.agree_on_path(like)
+    is_everywhere = all(has_weights and has_device for _, has_weights, has_device in gathered)
+    return all(has_device for other, _, has_device in gathered if other == stage), like if is_everywhere else None
 
 
 def _fallback_warnings(axes: Mapping[str, Group], device_array: Any) -> list[str]:

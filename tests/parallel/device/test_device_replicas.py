@@ -225,7 +225,7 @@ def test_sync_batch_norm_normalises_with_all_samples(group, device, momentum) ->
             assert_close([*gradients(model), *model.buffers()], [*gradients(alone), *alone.buffers()])
 
 
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_weights_that_one_rank_changes_are_reported(group, device) -> None:
     model = perceptron(device)
     _, optimizer = hpctrain.distribute(model, sgd(model), group=group)
@@ -315,8 +315,8 @@ def test_channels_last_is_kept_and_its_state_loads_in_any_format(group, device, 
         assert_close(model.parameters(), alone.parameters())
 
 
-@pytest.mark.min_ranks(2)
 @pytest.mark.filterwarnings("ignore:ranks diverged")
+@pytest.mark.mpi(min_size=2)
 def test_resync_repairs_state_in_channels_last(group, device) -> None:
     model = convolutions(device).to(memory_format=torch.channels_last)
     with distributed(model, group, verify_every=2, verify_action="resync") as optimizer:
@@ -346,8 +346,8 @@ def test_all_ranks_skip_the_step_that_overflows_on_one(group, device, fused) -> 
     assert_close(model.parameters(), alone.parameters())
 
 
-@pytest.mark.min_ranks(2)
 @pytest.mark.parametrize("settings", [{}, {"read_gradients": False}, {"precision": "bf16_mixed"}], ids=str)
+@pytest.mark.mpi(min_size=2)
 def test_every_bucket_but_the_last_starts_before_backward_ends(group, device, monkeypatch, settings) -> None:
     model, started, early = perceptron(device, torch.float32), [], []
     with distributed(model, group, bucket_bytes=1, **settings) as optimizer:
@@ -396,8 +396,8 @@ def test_the_host_does_not_wait_in_a_steady_step(group, device, emulator, habit,
                     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
                 scaler.step(optimizer)
                 scaler.update()
-    assert (counts["host_waits"], counts["bytes_to_device"]) == (0, 0)
-    assert counts["bytes_to_host"] <= 4 + 2 * 2  # a sum of weights; in each pass a flag for two large buffers
+    assert (counts.waits, counts.bytes_to_device) == ([], 0)
+    assert counts.bytes_to_host <= 4 + 2 * 2  # a sum of weights; in each pass a flag for two large buffers
     assert [*emulator.contexts()] == [device.index]
 
 
@@ -411,12 +411,12 @@ def test_a_snapshot_restores_changes_through_data_without_a_wait(device, emulato
             snapshot.take()
             model(inputs)
         snapshot.put_back()
-    assert counts["host_waits"] == 0
+    assert counts.host_waits == 0
     assert_close(model.buffers(), before)
 
 
 @pytest.mark.emulated
-@pytest.mark.min_ranks(2)
+@pytest.mark.mpi(min_size=2)
 def test_the_fallback_to_host_memory_warns_and_averages(world, device, monkeypatch) -> None:
     monkeypatch.setattr(TorchNccl, "place", lambda _: "the same")
     ranks = Group(world.comm.split(0, world.group.rank))
