@@ -7,6 +7,9 @@
 
 Numbers that are not finite are never hidden: if an input has one, some numbers of the payload and of the mean are not
 finite either.
+
+Arrays are those of NumPy, CuPy or torch. A compressor computes where they are, without a wait of the host, and payloads
+have the same format everywhere.
 """
 
 from __future__ import annotations
@@ -15,19 +18,19 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from typing import Any, ClassVar, Protocol
 
-import numpy as np
+from hpctrain.arrays.portable import empty
 
 Steps = Generator[Any, None, None]
 """Yields each transfer that must be complete before it can continue: its caller waits (`comm.communicator.Steps`)."""
 
-Numbers = np.ndarray
-"""1-D, contiguous, float32 or float64, in host memory."""
-Payload = np.ndarray
-"""1-D, contiguous, uint8, in host memory."""
+Numbers = Any
+"""1-D, contiguous, float32 or float64."""
+Payload = Any
+"""1-D, contiguous, uint8."""
 
 
 class Collectives(Protocol):
-    """The collectives that a compressor uses, as steps on buffers in host memory.
+    """The collectives that a compressor uses, as steps.
 
     Buffers are 1-D and contiguous: float32 or float64 for `mean`, of any number type for the others. All ranks.
     """
@@ -40,13 +43,13 @@ class Collectives(Protocol):
     def size(self) -> int:
         """The number of ranks."""
 
-    def mean(self, array: np.ndarray) -> Steps:
+    def mean(self, array: Any) -> Steps:
         """Replace a 1-D array by its mean over all ranks, the same bits on each."""
 
-    def all_gather(self, parts: Sequence[np.ndarray]) -> Steps:
+    def all_gather(self, parts: Sequence[Any]) -> Steps:
         """Fill `parts[q]` with rank q's own part, for every other rank q; lengths may differ."""
 
-    def all_to_all(self, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> Steps:
+    def all_to_all(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> Steps:
         """Send `outgoing[q]` to every rank q, and fill `incoming[q]` with the array that rank q has for this one."""
 
 
@@ -60,9 +63,12 @@ class Compressor(ABC):
     Attributes:
         reducible: whether payloads can be summed by an all-reduce, so that `average` needs no more bytes per rank with
             more ranks. All others gather the payloads of all ranks, and each rank adds them in rank order.
+        last_step: of the last payload, if decoding depends on it. The host cannot read it from a payload on a device,
+            so a rank that decodes there without having encoded must set it to that of the sender.
     """
 
     reducible: ClassVar[bool] = False
+    last_step = 0
 
     @abstractmethod
     def payload_bytes(self, length: int, itemsize: int) -> int:
@@ -91,7 +97,7 @@ class Compressor(ABC):
 
         Up to rounding, mean + (the new mean of `owed` over ranks) equals the old mean of `owed`.
         """
-        payloads = np.empty((ranks.size, self.payload_bytes(owed.size, owed.itemsize)), np.uint8)
+        payloads = empty(owed, (ranks.size, self.payload_bytes(len(owed), owed.itemsize)), "uint8")
         payloads[ranks.rank] = self.take(owed)
         yield from ranks.all_gather(list(payloads))
         mean[...] = 0
@@ -106,6 +112,9 @@ class Compressor(ABC):
         """
         return self.payload_bytes(length, itemsize) * (size - 1) * (2 if self.reducible else size)
 
-    def state(self) -> dict[str, np.ndarray]:
+    def move_to(self, like: Numbers) -> None:  # noqa: B027 - most have nothing to move
+        """Before the first use: keep the state with the library and on the device of `like`."""
+
+    def state(self) -> dict[str, Any]:
         """The arrays that later steps depend on, by name; not copies. To load a state, write into them."""
         return {}

@@ -17,6 +17,8 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.library import library_of, namespace_of, on_host
+from hpctrain.arrays.portable import copy_of, zeros
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 from hpctrain.errors import CheckpointError
 
@@ -31,12 +33,13 @@ class ErrorFeedback:
     affect later steps.
     """
 
-    def __init__(self, compressor: Compressor, length: int, dtype: np.dtype[Any]) -> None:
-        """For a bucket of `length` numbers of `dtype`, float32 or float64."""
+    def __init__(self, compressor: Compressor, length: int, dtype: Any, like: Any = None) -> None:
+        """For a bucket of `length` numbers of `dtype`, float32 or float64, on the device of `like` or in NumPy."""
+        like = np.empty(0) if like is None else like
         self.compressor = compressor
-        self._residual = np.zeros(length, dtype)
-        self._corrected = np.zeros(length, dtype)
-        self._start = {name: array.copy() for name, array in compressor.state().items()}
+        self._residual = zeros(like, length, dtype)
+        self._corrected = zeros(like, length, dtype)
+        self._start = {name: copy_of(array) for name, array in compressor.state().items()}
         self._has_moved = False  # whether the last step changed the residual: then `_corrected` is the previous one
 
     def average(self, gradient: Numbers, ranks: Collectives) -> Steps:
@@ -59,6 +62,14 @@ class ErrorFeedback:
             self._exchange()
         self._has_moved = False
 
+    def skip_step_unless(self, is_made: Any) -> None:
+        """`skip_step`, unless a 0-D boolean array is true; on a device, without reading it."""
+        if isinstance(self._residual, np.ndarray):
+            if not is_made:
+                self.skip_step()
+        elif self._has_moved:
+            self._residual[...] = namespace_of(self._residual).where(is_made, self._residual, self._corrected)
+
     def rescale(self, factor: float) -> None:
         """Multiply the residual by this factor, because future gradients are scaled by it."""
         self._residual *= factor
@@ -66,7 +77,10 @@ class ErrorFeedback:
             self._corrected *= factor
 
     def state(self) -> dict[str, np.ndarray]:
-        """Everything that a resumed run needs: the residual and the compressor's own arrays, by name. Not copies."""
+        """Everything that a resumed run needs, by name. Arrays on the host are not copied."""
+        return {name: on_host(array) for name, array in self._arrays().items()}
+
+    def _arrays(self) -> dict[str, Any]:
         return {"residual": self._residual, **self.compressor.state()}
 
     def load_state(self, state: Mapping[str, np.ndarray]) -> None:
@@ -87,8 +101,8 @@ class ErrorFeedback:
                     f"the compression's state {name} is {found.dtype} {found.shape}, "
                     f"but must be {array.dtype} {array.shape}: were buckets or parameters changed? {_ADVICE}"
                 )
-        for name, array in own.items():
-            array[...] = state[name]
+        for name, array in self._arrays().items():
+            library_of(array).from_host(np.array(state[name]), array)
         self._has_moved = False
 
     def reset(self) -> None:
@@ -101,15 +115,15 @@ class ErrorFeedback:
     def _correct(self, gradient: Numbers) -> None:
         """The sum of gradient and residual."""
         with _quietly():
-            np.add(gradient, self._residual, out=self._corrected)
+            namespace_of(gradient).add(gradient, self._residual, out=self._corrected)
 
     def _keep(self, gradient: Numbers) -> None:
         """Keep the rest of that array as the next residual, unless `gradient`, that of this rank or the mean, is not
         finite.
         """
-        self._has_moved = bool(np.isfinite(gradient).all())
-        if self._has_moved:
-            self._exchange()
+        self._exchange()
+        self._has_moved = True
+        self.skip_step_unless(namespace_of(gradient).isfinite(gradient).all())
 
     def _exchange(self) -> None:
         self._residual, self._corrected = self._corrected, self._residual

@@ -19,17 +19,22 @@ training".
 from __future__ import annotations
 
 from abc import abstractmethod
+from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.library import namespace_of, package_of
+from hpctrain.arrays.portable import astype, empty, reinterpret
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 from hpctrain.layout.blocks import blocks
 
-_LARGEST = np.finfo(np.float16).max
+_LARGEST = float(np.finfo(np.float16).max)
 _PIECE = 2**16  # numbers that are converted at a time: the temporary arrays of a conversion stay in a core's cache
 
 
-def _pieces(array: np.ndarray) -> list[slice]:
+def _pieces(array: Any) -> list[slice]:
+    if not isinstance(array, np.ndarray):
+        return [slice(None)]
     return [slice(start, start + _PIECE) for start in range(0, array.size, _PIECE)]
 
 
@@ -39,11 +44,11 @@ class Half(Compressor):
     reducible = True
 
     @abstractmethod
-    def words(self, values: np.ndarray) -> np.ndarray:
+    def words(self, values: Any) -> Any:
         """Numbers as uint16 words, in the same shape, rounded to nearest, ties to even."""
 
     @abstractmethod
-    def numbers(self, words: np.ndarray) -> np.ndarray:
+    def numbers(self, words: Any) -> Any:
         """The exact values of uint16 words, in float32 and the same shape."""
 
     def payload_bytes(self, length: int, itemsize: int) -> int:
@@ -52,32 +57,32 @@ class Half(Compressor):
 
     def encode(self, values: Numbers) -> Payload:
         """Rounds to 16 bits."""
-        return self.words(values).view(np.uint8)
+        return reinterpret(self.words(values), "uint8")
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Converts to the dtype of the target and adds."""
-        target += self.numbers(payload.view(np.uint16)) * np.float32(weight)
+        target += self.numbers(reinterpret(payload, "uint16")) * weight
 
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """See the module."""
-        cuts = blocks(owed.size, ranks.size)
+        cuts = blocks(len(owed), ranks.size)
         own = cuts[ranks.rank]
         words = self._take_words(owed)
         parts = [words[cut] for cut in cuts]
-        incoming = np.empty((ranks.size, own.stop - own.start), np.uint16)
+        incoming = empty(words, (ranks.size, own.stop - own.start))
         yield from ranks.all_to_all(parts, list(incoming))
         error = mean[own]  # until it is rounded, the mean of this block
         for cut in _pieces(error):
-            error[cut] = sum(self.numbers(incoming[:, cut]).astype(mean.dtype, copy=False)) / ranks.size
+            error[cut] = sum(astype(self.numbers(incoming[:, cut]), mean.dtype)) / ranks.size
         words[own] = self._take_words(error)
         owed[own] += ranks.size * error
         yield from ranks.all_gather(parts)
         for cut in _pieces(mean):
             mean[cut] = self.numbers(words[cut])
 
-    def _take_words(self, owed: Numbers) -> np.ndarray:
+    def _take_words(self, owed: Numbers) -> Any:
         """Like `take`, as uint16 words."""
-        words = np.empty(owed.size, np.uint16)
+        words = empty(owed, len(owed), "uint16")
         for cut in _pieces(owed):
             words[cut] = self.words(owed[cut])
             owed[cut] -= self.numbers(words[cut])
@@ -90,8 +95,12 @@ class Fp16(Half):
     Finite numbers beyond 65504 become 65504: the rest stays in the residual, and is sent later.
     """
 
-    def words(self, values: np.ndarray) -> np.ndarray:
-        """Uses NumPy, except for numbers that overflow."""
+    def words(self, values: Any) -> Any:
+        """The host only mends the numbers that overflow; it cannot ask a device whether there are any."""
+        if not isinstance(values, np.ndarray):
+            xp = namespace_of(values)
+            limited = xp.where(xp.isfinite(values), xp.clip(values, -_LARGEST, _LARGEST), values)
+            return reinterpret(astype(limited, "float16"), "uint16")
         with np.errstate(over="ignore"):
             halves = values.astype(np.float16)
         infinite = np.isinf(halves)
@@ -100,18 +109,20 @@ class Fp16(Half):
             halves[overflown] = np.copysign(_LARGEST, halves[overflown])
         return halves.view(np.uint16)
 
-    def numbers(self, words: np.ndarray) -> np.ndarray:
-        """Uses NumPy."""
-        return words.view(np.float16).astype(np.float32)
+    def numbers(self, words: Any) -> Any:
+        """Converts them."""
+        return astype(reinterpret(words, "float16"), "float32")
 
 
 class Bf16(Half):
     """The upper half of a float32. Numbers so large that they round to infinity become infinite, as in torch."""
 
-    def words(self, values: np.ndarray) -> np.ndarray:
+    def words(self, values: Any) -> Any:
         """Uses arithmetic on the bits: add just under half of the last kept digit, or exactly half if that digit is
         odd.
         """
+        if package_of(values) == "torch":
+            return reinterpret(values.bfloat16(), "uint16")
         narrow = values.astype(np.float32, copy=False)
         bits = narrow.view(np.uint32)
         rounded = bits >> 16
@@ -120,11 +131,13 @@ class Bf16(Half):
         rounded += bits
         rounded >>= 16
         words = rounded.astype(np.uint16)
-        words[np.isnan(narrow)] = 0x7FC0  # rounding may have changed a NaN into a number
+        np.copyto(words, np.uint16(0x7FC0), where=np.isnan(narrow))  # rounding may have changed a NaN into a number
         return words
 
-    def numbers(self, words: np.ndarray) -> np.ndarray:
+    def numbers(self, words: Any) -> Any:
         """The lower 16 bits are 0."""
+        if package_of(words) == "torch":
+            return reinterpret(words, "bfloat16").float()
         bits = words.astype(np.uint32)
         bits <<= 16
         return bits.view(np.float32)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import numpy as np
+from typing import Any
+
+from hpctrain.arrays.portable import zeros
 
 
 def num_blocks(length: int, block: int) -> int:
@@ -10,14 +12,14 @@ def num_blocks(length: int, block: int) -> int:
     return -(-length // block)
 
 
-def in_blocks(values: np.ndarray, block: int) -> np.ndarray:
+def in_blocks(values: Any, block: int) -> Any:
     """1-D values of any dtype as (num_blocks, block), padded with zeros.
 
     A copy only if padding is needed.
     """
-    rows = num_blocks(values.size, block)
-    if values.size == rows * block:
+    rows = num_blocks(len(values), block)
+    if len(values) == rows * block:
         return values.reshape(rows, block)
-    padded = np.zeros((rows, block), values.dtype)
-    padded.reshape(-1)[: values.size] = values
+    padded = zeros(values, (rows, block))
+    padded.reshape(-1)[: len(values)] = values
     return padded

@@ -11,8 +11,8 @@ Dettmers 2016, "8-bit approximations for parallelism in deep learning"; Alistarh
 
 from __future__ import annotations
 
-import numpy as np
-
+from hpctrain.arrays.library import namespace_of
+from hpctrain.arrays.portable import as_bytes, astype, reinterpret
 from hpctrain.compress.compressor import Compressor, Numbers, Payload
 from hpctrain.compress.in_blocks import in_blocks, num_blocks
 
@@ -29,15 +29,15 @@ class Int8(Compressor):
 
     def encode(self, values: Numbers) -> Payload:
         """Rounds to multiples of each block's scale."""
-        rows = in_blocks(values, BLOCK)
-        scales = (np.abs(rows).max(axis=1) / _STEPS).astype(np.float32)
-        steps = rows / np.where(scales == 0, np.float32(1), scales)[:, None]
-        np.rint(steps, out=steps)
-        np.clip(steps, -_STEPS, _STEPS, out=steps)  # with a subnormal scale the result may be one step too large
-        return np.concatenate([scales.view(np.uint8), steps.astype(np.int8).reshape(-1)[: values.size].view(np.uint8)])
+        xp, rows = namespace_of(values), in_blocks(values, BLOCK)
+        scales = astype(xp.amax(abs(rows), axis=1) / _STEPS, "float32")
+        steps = rows / xp.where(scales == 0, 1.0, scales)[:, None]
+        xp.round(steps, out=steps)
+        xp.clip(steps, -_STEPS, _STEPS, out=steps)  # with a subnormal scale the result may be one step too large
+        return as_bytes(scales, astype(steps, "int8").reshape(-1)[: len(values)])
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Multiplies steps by scales, in float32."""
-        scales, steps = np.split(payload, [4 * num_blocks(target.size, BLOCK)])
-        weighted = scales.view(np.float32) * np.float32(weight)
-        target += (in_blocks(steps.view(np.int8), BLOCK) * weighted[:, None]).reshape(-1)[: target.size]
+        cut = 4 * num_blocks(len(target), BLOCK)
+        weighted, steps = reinterpret(payload[:cut], "float32") * weight, reinterpret(payload[cut:], "int8")
+        target += (in_blocks(steps, BLOCK) * weighted[:, None]).reshape(-1)[: len(target)]

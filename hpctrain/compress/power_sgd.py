@@ -34,6 +34,8 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.keyed_random import generator
+from hpctrain.arrays.library import namespace_of
+from hpctrain.arrays.portable import copy_of, empty, on_device_of, zeros
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 
 
@@ -50,7 +52,7 @@ class BucketMatrix:
         """The end of the matrix in the bucket."""
         return self.start + self.rows * self.columns
 
-    def of(self, bucket: np.ndarray) -> np.ndarray:
+    def of(self, bucket: Any) -> Any:
         """(rows, columns): a view into the 1-D bucket."""
         return bucket[self.start : self.stop].reshape(self.rows, self.columns)
 
@@ -87,6 +89,12 @@ class PowerSgd(Compressor):
         shape = (sum(matrix.columns for matrix in self._matrices), rank)
         self._start = generator(seed, f"powersgd/{bucket}").standard_normal(shape).astype(dtype)
         self._warm = self._start.copy()
+        self._num_right = prod(shape)
+
+    def move_to(self, like: Numbers) -> None:
+        """Moves the first Q."""
+        self._start = on_device_of(like, self._start)
+        self._warm = copy_of(self._start)
 
     def payload_bytes(self, length: int, itemsize: int) -> int:
         """Both factors of all matrices, and the other parameters."""
@@ -97,75 +105,80 @@ class PowerSgd(Compressor):
         first = self._left_factors(values)
         right = self._right_factors(values, first)
         self._go_on_from(right)
-        return self._wire.encode(np.concatenate([first, right.reshape(-1)]))
+        return self._wire.encode(namespace_of(first).concatenate([first, right.reshape(-1)]))
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Multiplies the factors."""
-        numbers = np.zeros(self._num_sent(target.size), target.dtype)
+        numbers = zeros(target, self._num_sent(len(target)))
         self._wire.add(payload, numbers)
-        first, right = np.split(numbers, [numbers.size - self._warm.size])
+        cut = len(numbers) - self._num_right
+        first, right = numbers[:cut], numbers[cut:]
         self._add_products(first, right.reshape(self._warm.shape), target, weight)
         self._add_rest(first, target, weight)
 
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """Uses two all-reduces."""
+        xp = namespace_of(owed)
         first_error = self._left_factors(owed)  # until it is sent, this rank's own numbers
-        first = np.empty_like(first_error)
+        first = xp.empty_like(first_error)
         yield from self._wire.average(first_error, first, ranks)
         own_right = self._right_factors(owed, first)
-        right_error, right = own_right.copy(), np.empty_like(own_right)
+        right_error, right = copy_of(own_right), xp.empty_like(own_right)
         yield from self._wire.average(right_error.reshape(-1), right.reshape(-1), ranks)
         self._add_products(first, own_right - right_error, owed, -1.0)
         left = self._left(first)
         for matrix, rows, columns in self._places():
-            np.matmul(left[rows], right[columns].T, out=matrix.of(mean))
-        for gap in self._gaps(mean.size):
+            xp.matmul(left[rows], right[columns].T, out=matrix.of(mean))
+        for gap in self._gaps(len(mean)):
             mean[gap] = owed[gap] = 0
         self._add_rest(first, mean, 1.0)
         self._add_rest(first_error, owed, 1.0)
         self._go_on_from(right)
 
-    def state(self) -> dict[str, np.ndarray]:
+    def state(self) -> dict[str, Any]:
         """Q of all matrices, joined: (sum of their columns, rank), with the dtype of the bucket."""
         return {"right": self._warm}
 
-    def _left_factors(self, values: np.ndarray) -> np.ndarray:
+    def _left_factors(self, values: Any) -> Any:
         """P of all matrices, followed by the other parameters."""
-        first = np.empty(self._num_left + self._num_rest(values.size), values.dtype)
+        xp, first = namespace_of(values), empty(values, self._num_left + self._num_rest(len(values)))
         left = self._left(first)
         for matrix, rows, columns in self._places():
-            np.matmul(matrix.of(values), self._warm[columns], out=left[rows])
-        np.concatenate([values[gap] for gap in self._gaps(values.size)], out=first[self._num_left :])
+            xp.matmul(matrix.of(values), self._warm[columns], out=left[rows])
+        xp.concatenate([values[gap] for gap in self._gaps(len(values))], out=first[self._num_left :])
         return first
 
-    def _right_factors(self, values: np.ndarray, first: np.ndarray) -> np.ndarray:
+    def _right_factors(self, values: Any, first: Any) -> Any:
         """Orthonormalise P of all matrices; returns the matching Q of this rank."""
-        left, right = self._left(first), np.empty_like(self._warm)
+        xp = namespace_of(values)
+        left, right = self._left(first), xp.empty_like(self._warm)
         for matrix, rows, columns in self._places():
-            left[rows] = np.linalg.qr(left[rows])[0]
-            np.matmul(matrix.of(values).T, left[rows], out=right[columns])
+            left[rows] = xp.linalg.qr(left[rows])[0]
+            xp.matmul(matrix.of(values).T, left[rows], out=right[columns])
         return right
 
-    def _add_rest(self, first: np.ndarray, target: np.ndarray, weight: float) -> None:
-        rest = first[self._num_left :] * target.dtype.type(weight)
+    def _add_rest(self, first: Any, target: Any, weight: float) -> None:
+        rest = first[self._num_left :] * weight
         start = 0
-        for gap in self._gaps(target.size):
+        for gap in self._gaps(len(target)):
             stop = start + gap.stop - gap.start
             target[gap] += rest[start:stop]
             start = stop
 
-    def _add_products(self, first: np.ndarray, right: np.ndarray, target: np.ndarray, weight: float) -> None:
-        left, weighted = self._left(first), right * target.dtype.type(weight)
+    def _add_products(self, first: Any, right: Any, target: Any, weight: float) -> None:
+        left, weighted = self._left(first), right * weight
         for matrix, rows, columns in self._places():
             view = matrix.of(target)
-            view += left[rows] @ weighted[columns].T
+            # With `out`, torch's autocast does not round the product to 16 bits.
+            view += namespace_of(view).matmul(left[rows], weighted[columns].T, out=empty(view, view.shape))
 
-    def _go_on_from(self, right: np.ndarray) -> None:
+    def _go_on_from(self, right: Any) -> None:
         """Start the next step from `right`, unless it contains values that are not finite."""
-        if np.isfinite(right).all():
-            for _, _, columns in self._places():
-                own = right[columns]
-                self._warm[columns] = np.where(own.any(axis=0), own, self._start[columns])
+        xp = namespace_of(right)
+        renewed = xp.empty_like(right)
+        for columns in self._rights:
+            renewed[columns] = xp.where(right[columns].any(axis=0), right[columns], self._start[columns])
+        self._warm[...] = xp.where(xp.isfinite(right).all(), renewed, self._warm)
 
     def _places(self) -> Iterable[tuple[BucketMatrix, slice, slice]]:
         """Each matrix, with the positions of its P and its Q among all."""
@@ -175,11 +188,11 @@ class PowerSgd(Compressor):
     def _num_left(self) -> int:
         return self._rank * sum(matrix.rows for matrix in self._matrices)
 
-    def _left(self, first: np.ndarray) -> np.ndarray:
+    def _left(self, first: Any) -> Any:
         return first[: self._num_left].reshape(-1, self._rank)
 
     def _num_sent(self, length: int) -> int:
-        return self._num_left + self._num_rest(length) + self._warm.size
+        return self._num_left + self._num_rest(length) + self._num_right
 
     def _num_rest(self, length: int) -> int:
         return sum(gap.stop - gap.start for gap in self._gaps(length))

@@ -11,8 +11,10 @@ feedback, Karimireddy et al. 2019, "Error feedback fixes SignSGD and other gradi
 
 from __future__ import annotations
 
-import numpy as np
+from typing import Any
 
+from hpctrain.arrays.library import namespace_of, package_of
+from hpctrain.arrays.portable import as_bytes, astype, reinterpret
 from hpctrain.compress.compressor import Compressor, Numbers, Payload
 from hpctrain.compress.in_blocks import in_blocks, num_blocks
 
@@ -28,14 +30,33 @@ class Sign(Compressor):
 
     def encode(self, values: Numbers) -> Payload:
         """Packs the signs."""
-        sums = np.abs(in_blocks(values, BLOCK)).sum(axis=1)
-        lengths = np.minimum(BLOCK, values.size - BLOCK * np.arange(sums.size))
-        scales = (sums / lengths).astype(np.float32)
-        return np.concatenate([scales.view(np.uint8), np.packbits(values < 0)])
+        scales = abs(in_blocks(values, BLOCK)).sum(axis=1)
+        scales[:-1] /= BLOCK
+        scales[-1:] /= len(values) % BLOCK or BLOCK
+        return as_bytes(astype(scales, "float32"), _pack_bits(values < 0))
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Adds plus or minus the scales."""
-        scales, packed = np.split(payload, [4 * num_blocks(target.size, BLOCK)])
-        weighted = scales.view(np.float32) * np.float32(weight)
-        signs = 1 - 2 * np.unpackbits(packed, count=target.size).view(np.int8)
-        target += (in_blocks(signs, BLOCK) * weighted[:, None]).reshape(-1)[: target.size]
+        cut = 4 * num_blocks(len(target), BLOCK)
+        weighted = reinterpret(payload[:cut], "float32") * weight
+        signs = 1 - 2 * reinterpret(_unpack_bits(payload[cut:])[: len(target)], "int8")
+        target += (in_blocks(signs, BLOCK) * weighted[:, None]).reshape(-1)[: len(target)]
+
+
+def _pack_bits(flags: Any) -> Any:
+    xp = namespace_of(flags)
+    if package_of(flags) != "torch":
+        return xp.packbits(flags)
+    return (in_blocks(flags.view(xp.uint8), 8) << _shifts(flags)).sum(1, dtype=xp.uint8)
+
+
+def _unpack_bits(packed: Any) -> Any:
+    if package_of(packed) != "torch":
+        return namespace_of(packed).unpackbits(packed)
+    return ((packed[:, None] >> _shifts(packed)) & 1).reshape(-1)
+
+
+def _shifts(tensor: Any) -> Any:
+    """The first bit is the highest of its byte, as in NumPy."""
+    torch = namespace_of(tensor)
+    return 7 - torch.arange(8, dtype=torch.uint8, device=tensor.device)

@@ -1,6 +1,7 @@
 """Top-k: only the k numbers of largest magnitude are sent, each with its position.
 
-k is a fixed fraction of the numbers, so all payloads have the same length. NaN counts as the largest magnitude.
+k is a fixed fraction of the numbers, so all payloads have the same length. NaN counts as the largest magnitude. Among
+equal magnitudes, each library chooses in its own way.
 
 Bytes of a payload: k (4 + itemsize), k = max(1, round(ratio n)).
 
@@ -10,8 +11,12 @@ memory".
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
+from hpctrain.arrays.library import namespace_of, package_of
+from hpctrain.arrays.portable import as_bytes, astype, reinterpret
 from hpctrain.compress.compressor import Compressor, Numbers, Payload
 from hpctrain.errors import SettingsError
 
@@ -39,13 +44,21 @@ class TopK(Compressor):
         return num_kept(length, self._ratio) * (4 + itemsize)
 
     def encode(self, values: Numbers) -> Payload:
-        """Partitions by magnitude, which takes a time proportional to the length."""
-        first = values.size - num_kept(values.size, self._ratio)
-        places = np.argpartition(np.abs(values), first)[first:].astype(np.int32)
-        places.sort()
-        return np.concatenate([places.view(np.uint8), values[places].view(np.uint8)])
+        """Selects by magnitude."""
+        places = _largest(abs(values), num_kept(len(values), self._ratio))
+        return as_bytes(places, values[places])
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Changes k numbers of the target."""
-        places, numbers = np.split(payload, [4 * num_kept(target.size, self._ratio)])
-        target[places.view(np.int32)] += numbers.view(target.dtype) * target.dtype.type(weight)
+        cut = 4 * num_kept(len(target), self._ratio)
+        target[reinterpret(payload[:cut], "int32")] += reinterpret(payload[cut:], target.dtype) * weight
+
+
+def _largest(magnitudes: Numbers, number: int) -> Any:
+    """The positions of the largest, int32 and ascending."""
+    xp, first = namespace_of(magnitudes), len(magnitudes) - number
+    if package_of(magnitudes) == "torch":
+        return magnitudes.topk(number, sorted=False).indices.int().sort().values
+    # CuPy's sort puts NaN last; its partition is only fast for the few smallest.
+    order = np.argpartition(magnitudes, first) if xp is np else xp.argsort(magnitudes)
+    return xp.sort(astype(order[first:], "int32"))

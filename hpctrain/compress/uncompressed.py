@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import numpy as np
-
+from hpctrain.arrays.portable import as_bytes, reinterpret
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
 
 
@@ -18,11 +17,11 @@ class Uncompressed(Compressor):
 
     def encode(self, values: Numbers) -> Payload:
         """Returns a copy."""
-        return values.copy().view(np.uint8)
+        return as_bytes(values)
 
     def add(self, payload: Payload, target: Numbers, weight: float = 1.0) -> None:
         """Adds the numbers."""
-        target += payload.view(target.dtype) * target.dtype.type(weight)
+        target += reinterpret(payload, target.dtype) * weight
 
     def average(self, owed: Numbers, mean: Numbers, ranks: Collectives) -> Steps:
         """Uses one all-reduce."""

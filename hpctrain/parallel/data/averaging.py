@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
+from operator import and_
 from typing import Any, Protocol
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.library import dtype_name, namespace_of
+from hpctrain.arrays.packing import Packing
+from hpctrain.arrays.portable import astype
 from hpctrain.collectives import direct
 from hpctrain.collectives.all_gather import all_gather, all_gather_steps
 from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
+from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.comm.background import Channel
-from hpctrain.comm.communicator import Steps
+from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.operation import Op
 from hpctrain.compress.build import build_compressor
 from hpctrain.compress.compressor import Collectives, Compressor
@@ -22,6 +26,7 @@ from hpctrain.compress.error_feedback import ErrorFeedback
 from hpctrain.errors import CheckpointError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.segments import segments
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Places
 
@@ -39,21 +44,33 @@ class Mean(Protocol):
         """
 
     def state(self) -> StateArrays:
-        """State of this rank that later means depend on, by name. Copies nothing."""
+        """State of this rank that later means depend on, by name. Only arrays on a GPU are copied."""
 
     def load_state(self, state: StateArrays) -> None:
         """Restore a `state`; raises CheckpointError if it does not fit."""
 
 
+class RoutedCollectives(Collectives, Protocol):
+    """`Collectives` for buffers in host memory, which know whether an array may stay on its device instead."""
+
+    def route(self, array: Any) -> Route:
+        """The route for arrays of this library and device. All ranks."""
+
+
 class PlainMean:
     """Implements `Mean` without compression."""
 
-    def __init__(self, ranks: Collectives) -> None:
+    def __init__(self, ranks: RoutedCollectives) -> None:
         self._ranks = ranks
 
     def mean(self, number: int, array: Any, places: Places) -> Steps[None]:
         """Uses an all-reduce."""
-        return self._ranks.mean(array)
+        route = self._ranks.route(array)
+        if route.transport is None:
+            yield from self._ranks.mean(array)
+        else:
+            with route.buffer(array) as buffer:
+                yield route.transport.all_reduce(buffer, Op.MEAN)
 
     def state(self) -> StateArrays:
         """Empty."""
@@ -70,6 +87,10 @@ class GroupCollectives:
         self._group = group
         self.rank = group.rank
         self.size = group.size
+
+    def route(self, array: Any) -> Route:
+        """By the transport of the group."""
+        return Route(self._group.comm, self._group.transport(array))
 
     def mean(self, array: np.ndarray) -> Steps[None]:
         """Uses the fastest all-reduce."""
@@ -92,10 +113,15 @@ class GroupCollectives:
 class BackgroundCollectives:
     """Implements `Collectives` on a separate channel, for tasks that run while the main thread computes."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Communicator, transport: DeviceTransport | None = None) -> None:
+        self._route = Route(channel, transport)
         self._channel = channel
         self.rank = channel.rank
         self.size = channel.size
+
+    def route(self, array: Any) -> Route:
+        """The same for all arrays."""
+        return self._route
 
     def mean(self, array: np.ndarray) -> Steps[None]:
         """Uses a ring, unless the array is short."""
@@ -116,11 +142,35 @@ class BackgroundCollectives:
         return all_to_all_steps(self._channel, outgoing, incoming)
 
 
-def compressor_of(settings: Parallel, seed: int, number: int, dtype: np.dtype[Any], places: Places) -> Compressor:
-    """The compressor of array `number`, with parameters at these places, as defined by `settings`."""
-    return build_compressor(
+class TransportCollectives:
+    """Implements `Collectives` for buffers on a device, by a route and its transport."""
+
+    def __init__(self, route: Route, transport: DeviceTransport) -> None:
+        self._route = route
+        self._transport = transport
+        self.rank = transport.rank
+        self.size = transport.size
+
+    def mean(self, array: Any) -> Steps[None]:
+        """Uses an all-reduce."""
+        yield self._transport.all_reduce(array, Op.MEAN)
+
+    def all_gather(self, parts: Sequence[Any]) -> Steps[None]:
+        """Only the stream waits."""
+        self._route.all_gather(parts)
+        yield from ()
+
+    def all_to_all(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> Steps[None]:
+        """Uses one group of messages."""
+        ranks = range(self.size)
+        yield self._transport.exchange([*zip(outgoing, ranks, strict=True)], [*zip(incoming, ranks, strict=True)])
+
+
+def compressor_of(settings: Parallel, seed: int, number: int, like: Any, places: Places) -> Compressor:
+    """The compressor of array `number`, a buffer like `like` with parameters at these places."""
+    compressor = build_compressor(
         settings.compression,
-        dtype=dtype,
+        dtype=np.dtype(dtype_name(like.dtype)),
         ratio=settings.compression_ratio,
         rank=settings.compression_rank,
         precision=settings.compression_precision,
@@ -128,6 +178,8 @@ def compressor_of(settings: Parallel, seed: int, number: int, dtype: np.dtype[An
         bucket=number,
         parameters=places,
     )
+    compressor.move_to(like)
+    return compressor
 
 
 class CompressionErrors:
@@ -143,15 +195,15 @@ class CompressionErrors:
         self._feedback: dict[int, ErrorFeedback] = {}
         self._loaded: dict[str, np.ndarray] = {}
 
-    def feedback(self, number: int, buffer: np.ndarray, places: Places) -> ErrorFeedback:
-        """The compressor of array `number`, which is the 1-D `buffer` in host memory."""
+    def feedback(self, number: int, buffer: Any, places: Places) -> ErrorFeedback:
+        """The compressor of array `number`, which is this buffer of a `Route`."""
         if number not in self._feedback:
             self._feedback[number] = self._make(number, buffer, places)
         return self._feedback[number]
 
-    def _make(self, number: int, buffer: np.ndarray, places: Places) -> ErrorFeedback:
-        compressor = compressor_of(self._settings, self._seed, number, buffer.dtype, places)
-        made = ErrorFeedback(compressor, buffer.size, buffer.dtype)
+    def _make(self, number: int, buffer: Any, places: Places) -> ErrorFeedback:
+        compressor = compressor_of(self._settings, self._seed, number, buffer, places)
+        made = ErrorFeedback(compressor, len(buffer), buffer.dtype, buffer)
         prefix = f"{number}/"
         state = {name.removeprefix(prefix): its for name, its in self._loaded.items() if name.startswith(prefix)}
         if state:
@@ -163,6 +215,16 @@ class CompressionErrors:
         for feedback in self._feedback.values():
             feedback.skip_step()
 
+    def skip_step_unless_finite(self, means: Sequence[Any]) -> None:
+        """`skip_step` if one of these arrays is not finite. The host does not wait for errors that are on a device."""
+        flags = [_is_finite(array) for array in means]
+        if len({str(getattr(flag, "device", "cpu")) for flag in flags}) == 1:
+            is_finite = reduce(and_, flags)
+            for feedback in self._feedback.values():
+                feedback.skip_step_unless(is_finite)
+        elif not all(flags):
+            self.skip_step()
+
     def rescale(self, factor: float) -> None:
         """Multiply the compression errors by this factor, because future arrays are scaled by it."""
         if factor == 1:
@@ -172,7 +234,7 @@ class CompressionErrors:
         self._loaded = {name: its * factor if name.endswith("/residual") else its for name, its in self._loaded.items()}
 
     def state(self) -> StateArrays:
-        """The compression errors and the state of compressors, as "<number>/<name>". Copies nothing."""
+        """The compression errors and the state of compressors, as "<number>/<name>", in host memory."""
         seen = {
             f"{number}/{name}": array
             for number, feedback in self._feedback.items()
@@ -188,14 +250,22 @@ class CompressionErrors:
             self._loaded = dict(state)
 
 
+def _is_finite(array: Any) -> Any:
+    """A 0-D boolean array. Asks the norm, which is faster than asking each number."""
+    xp = namespace_of(array)
+    return xp.isfinite(xp.linalg.norm(astype(array, "float32") if array.itemsize == 2 else array))
+
+
 class CompressedMean(CompressionErrors):
     """Implements `Mean` with compression and error feedback."""
 
-    def __init__(self, ranks: Collectives, settings: Parallel, seed: int) -> None:
+    def __init__(self, ranks: RoutedCollectives, settings: Parallel, seed: int) -> None:
         super().__init__(settings, seed)
         self._ranks = ranks
 
     def mean(self, number: int, array: Any, places: Places) -> Steps[None]:
         """The steps that replace array `number` by its compressed mean, which is the same on all ranks."""
-        with host_buffer(array) as buffer:
-            yield from self.feedback(number, buffer, places).average(buffer, self._ranks)
+        route = self._ranks.route(array)
+        ranks: Collectives = TransportCollectives(route, route.transport) if route.transport else self._ranks
+        with route.buffer(array, places) as buffer:
+            yield from self.feedback(number, buffer, Packing(places).places).average(buffer, ranks)

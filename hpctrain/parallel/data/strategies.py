@@ -45,6 +45,7 @@ from hpctrain.parallel.data.gradient_sync.reduce_scatter import (
     StepReduceScatter,
 )
 from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
+from hpctrain.parallel.data.route import OverlappedRoute, Route
 from hpctrain.parallel.data.weight_partition import (
     DisjointPartition,
     EmptyPartition,
@@ -97,6 +98,16 @@ class StrategyInputs:
     accumulates: bool = False
     transport: DeviceTransport | None = None
     like: Any = None
+
+    @property
+    def route(self) -> Route:
+        """For messages of the main thread."""
+        return Route(self.group.comm, self.transport)
+
+    @property
+    def transported(self) -> Any:
+        """`like`, if there is a transport; else None."""
+        return self.like if self.transport else None
 
 
 @dataclass(frozen=True)
@@ -221,7 +232,7 @@ def _sharded_weights(
 
 def _reproducible(inputs: StrategyInputs) -> Components:
     group, micro_batches = inputs.group, inputs.micro_batches
-    gradients = ReproducibleGradients(group, micro_batches)
+    gradients = ReproducibleGradients(group, inputs.route, micro_batches)
     idle = group.calls.world_ranks[micro_batches:]
     notes = [f"{named(idle)} idle: training.micro_batches is only {micro_batches}"] if idle else []
     if is_on_gpu(inputs.model):
@@ -232,9 +243,9 @@ def _reproducible(inputs: StrategyInputs) -> Components:
 def _central(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
     gradients = (
-        CentralGradients(group)
+        CentralGradients(group, inputs.route)
         if settings.compression == "none"
-        else CompressedCentralGradients(group, settings, inputs.seed)
+        else CompressedCentralGradients(group, inputs.route, settings, inputs.seed)
     )
     return Components(RootPartition(group.rank), gradients, WeightsFromRoot(group))
 
@@ -258,10 +269,11 @@ def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -
     from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
 
     group, settings = inputs.group, inputs.settings
-    ranks = BackgroundCollectives(group.nodes.channel()) if settings.overlap else GroupCollectives(group)
+    route = OverlappedRoute(group, inputs.transported) if settings.overlap else None
+    ranks = BackgroundCollectives(route.comm, route.transport) if route else GroupCollectives(group)
     mean = PlainMean(ranks) if settings.compression == "none" else CompressedMean(ranks, settings, inputs.seed)
     schedule = SyncSchedule(settings.sync_every, settings.sync_growth, settings.fragments)
-    kind = ElasticSteps if settings.elasticity else OverlappedSteps if settings.overlap else LocalSteps
+    kind = ElasticSteps if settings.elasticity else partial(OverlappedSteps, route=route) if route else LocalSteps
     gradients = OwnGradients(group, f"{settings.strategy} (averages every {settings.sync_every} steps)")
     return Components(ReplicatedPartition(), gradients, kind(group, schedule, mean, make_anchor))
 
@@ -279,13 +291,24 @@ def _parameter_server(inputs: StrategyInputs) -> Components:
         raise ModelError(f"servers update parts of the weights, but {obstacle}: use parallel.strategy=all_reduce")
     servers = Servers.of(settings, group.size)
     if settings.consistency == "synchronous":
-        gradients = GradientsToServers(group, servers, settings, inputs.seed)
-        weights_of_all = WeightsFromServers(group, servers, optimizer)
+        gradients = GradientsToServers(group, inputs.route, servers, settings, inputs.seed)
+        weights_of_all = WeightsFromServers(group, inputs.route, servers, optimizer)
         return Components(EmptyPartition(), gradients, weights_of_all, num_readers=len(servers.workers))
     bound = settings.max_staleness if settings.consistency == "bounded" else math.inf
     execution_mode = Asynchronous(group, is_ready=lambda step: weights.is_ready(step))
-    weights = PulledWeights(group, servers, PushCodec(settings, inputs.seed), optimizer, bound, execution_mode.poll)
-    return Components(EmptyPartition(), PushedGradients(group, weights), weights, execution_mode, len(servers.workers))
+    pushes = PushCodec(settings, inputs.seed)
+    weights = PulledWeights(group, servers, pushes, optimizer, bound, execution_mode.poll, inputs.transported)
+    why = "servers that are also workers serve in a thread, which cannot use NCCL"
+    is_avoidable = inputs.transport and not weights.is_on_device
+    notes = _through_host(inputs, why, "dedicated_servers=true") if is_avoidable else ()
+    pushed = PushedGradients(group, weights)
+    return Components(EmptyPartition(), pushed, weights, execution_mode, len(servers.workers), notes=notes)
+
+
+def _through_host(inputs: StrategyInputs, why: str, setting: str) -> tuple[str, ...]:
+    """The note of a strategy that cannot keep a model on its GPU."""
+    note = f"each step copies the model through host memory, because {why}: parallel.{setting} keeps it on the GPU"
+    return (note,) if is_on_gpu(inputs.model) else ()
 
 
 def _check_servers(settings: Parallel, size: int) -> None:
@@ -300,7 +323,8 @@ def _hogwild(inputs: StrategyInputs) -> Components:
     group, locking = inputs.group, inputs.settings.locking
     weights = HogwildWeights(group, locking)
     gradients = HogwildGradients(group, weights, locking)
-    return Components(ReplicatedPartition(), gradients, weights, Asynchronous(group))
+    notes = _through_host(inputs, "hogwild's shared weights are there", "strategy=local_sgd")
+    return Components(ReplicatedPartition(), gradients, weights, Asynchronous(group), notes=notes)
 
 
 def _gossip(inputs: StrategyInputs) -> Components:
@@ -316,18 +340,18 @@ def _gossip(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
     mixing = _mixing(settings, group.size, inputs.seed)
     topology = settings.mixing_matrix or settings.topology
-    near = Neighbourhood(group.comm, mixing)
+    near = Neighbourhood(inputs.route, mixing)
     details = [settings.gossip, topology, *([settings.compression] if settings.compression != "none" else [])]
     gradients = OwnGradients(group, f"gossip ({', '.join(details)})")
     if settings.gossip == "gradient_tracking":
-        tracked = TrackedGradients(group, Neighbourhood(group.comm, mixing), gradients.description)
+        tracked = TrackedGradients(group, Neighbourhood(inputs.route, mixing), gradients.description)
         return Components(ReplicatedPartition(), tracked, TrackingGossipWeights(group, near, topology, tracked))
     if settings.gossip == "push_sum":
         weights: WeightSync = PushSumWeights(group, near, topology)
     elif settings.compression != "none":
         weights = CompressedGossipWeights(group, near, topology, settings, inputs.seed)
     elif settings.overlap:
-        weights = OverlappedGossipWeights(group, Neighbourhood(group.nodes.channel(), mixing), topology)
+        weights = OverlappedGossipWeights(group, OverlappedRoute(group, inputs.transported), mixing, topology)
     else:
         weights = GossipWeights(group, near, topology)
     return Components(ReplicatedPartition(), gradients, weights)

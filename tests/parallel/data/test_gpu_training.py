@@ -22,7 +22,9 @@ from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
 
 pytestmark = pytest.mark.filterwarnings(
-    "error::pytest.PytestUnraisableExceptionWarning", "ignore:ranks do not share the memory"
+    "error::pytest.PytestUnraisableExceptionWarning",
+    "ignore:each step copies the model",
+    "ignore:ranks do not share the memory",
 )
 
 STEPS = 4
@@ -38,6 +40,9 @@ SETTINGS: list[dict[str, Any]] = [
     {"strategy": "all_reduce", "shard": "gradients", "read_gradients": False},
     {"strategy": "all_reduce", "compression": "powersgd"},
     {"strategy": "all_reduce", "shard": "optimizer", "compression": "fp16"},
+    {"strategy": "all_reduce", "compression": "bf16"},
+    {"strategy": "all_reduce", "compression": "top_k", "compression_ratio": 0.3},
+    {"strategy": "parameter_server", "compression": "random_k", "compression_ratio": 0.3},
     {"strategy": "central"},
     {"strategy": "central", "compression": "int8"},
     {"strategy": "parameter_server"},
@@ -99,3 +104,10 @@ def test_ranks_that_wait_for_nobody_come_to_the_same_weights(on_gpus: Group, set
         for array, other in zip(found, others, strict=True):
             np.testing.assert_array_equal(array, other)
             assert np.isfinite(array).all()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_asynchronous_servers_of_one_worker_make_the_steps_of_numpy(on_gpus: Group) -> None:
+    settings = {**OWN_ORDER[0], "dedicated_servers": True, "num_servers": on_gpus.size - 1}
+    for array, expected in zip(trained(on_gpus, cupy, settings), trained(on_gpus, np, settings), strict=True):
+        np.testing.assert_allclose(array, expected, rtol=1e-10, atol=1e-12)

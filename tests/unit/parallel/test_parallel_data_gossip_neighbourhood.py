@@ -17,6 +17,7 @@ from hpctrain.layout.gossip_graphs import PERIODIC
 from hpctrain.layout.mixing import Mixing
 from hpctrain.layout.segments import SEGMENT_BYTES
 from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood, Received, add_differences, weigh
+from hpctrain.parallel.data.route import Route
 
 SEED = 5
 TOPOLOGIES = [*PERIODIC, "random_matching"]
@@ -30,7 +31,7 @@ def after_rounds(topology: str, size: int, num_rounds: int) -> np.ndarray:
     """What all ranks hold after each round, (num_rounds + 1, size, 50), with sends that are not buffered."""
 
     def work(comm: Communicator) -> list[np.ndarray]:
-        near = Neighbourhood(comm, Mixing.of(topology, size, SEED))
+        near = Neighbourhood(Route(comm), Mixing.of(topology, size, SEED))
         values, found = start_of(comm.rank), [start_of(comm.rank)]
         for _ in range(num_rounds):
             add_differences(values, values, near.exchange(values))
@@ -78,7 +79,7 @@ def test_distances_shrink_by_the_second_eigenvalue(topology: str, size: int) -> 
 
 def test_messages_of_any_dtype_and_length_go_through_memory_that_is_kept() -> None:
     def work(comm: Communicator) -> None:
-        near = Neighbourhood(comm, Mixing.of("ring", 3))
+        near = Neighbourhood(Route(comm), Mixing.of("ring", 3))
         for length, dtype in [(5, "float32"), (3, "uint8"), (7, "float64"), (1, "float32")]:
             for rank, weight, array in near.exchange(np.full(length, 10 + comm.rank, dtype)):
                 assert (array.dtype, array.tolist()) == (dtype, [10 + rank] * length)
@@ -92,7 +93,7 @@ def test_long_arrays_leave_in_segments() -> None:
 
     def work(comm: Communicator) -> list[int]:
         tracing = TracingCommunicator(comm)
-        Neighbourhood(tracing, Mixing.of("ring", 3)).exchange(np.zeros(2 * SEGMENT_BYTES + 8, np.uint8))
+        Neighbourhood(Route(tracing), Mixing.of("ring", 3)).exchange(np.zeros(2 * SEGMENT_BYTES + 8, np.uint8))
         return [message.num_bytes for message in tracing.trace.messages]
 
     assert run(3, work) == [[SEGMENT_BYTES, SEGMENT_BYTES, SEGMENT_BYTES, SEGMENT_BYTES, 8, 8]] * 3

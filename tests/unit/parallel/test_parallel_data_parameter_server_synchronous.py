@@ -15,6 +15,7 @@ from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.parameter_server.shards import Servers, gather_parts
 from hpctrain.parallel.data.parameter_server.synchronous import GradientsToServers
+from hpctrain.parallel.data.route import Route
 
 SIZE, LENGTH = 4, 40_000
 
@@ -44,7 +45,7 @@ def test_a_server_receives_from_as_many_workers_at_a_time_as_there_are_servers(n
             return SimpleNamespace(wait=lambda: (at_waits.append(len(started)), request.wait()), test=request.test)
 
         comm.irecv = irecv
-        gradients = GradientsToServers(group_of(comm), servers, settings, 0)
+        gradients = GradientsToServers(group_of(comm), Route(comm), servers, settings, 0)
         buffer = gradients.allocate(np.empty(0), LENGTH)
         buffer[...] = np.arange(LENGTH) * (comm.rank + 1)
         gradients.finish(np.zeros(9))
@@ -64,7 +65,7 @@ def test_parts_of_all_servers_are_gathered_in_the_steps_of_one_broadcast(num_ser
         tracing, buffer = TracingCommunicator(comm), np.zeros(LENGTH)
         for piece in servers.part_of(comm.rank, 0, LENGTH):
             buffer[piece] = np.arange(LENGTH)[piece]
-        gather_parts(group_of(tracing), servers, 0, buffer)
+        gather_parts(group_of(tracing), Route(tracing), servers, 0, buffer)
         np.testing.assert_array_equal(buffer, np.arange(LENGTH))
         return tracing.trace.steps
 

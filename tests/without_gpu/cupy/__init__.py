@@ -32,6 +32,7 @@ def _ufunc(function: np.ufunc) -> Any:
 add, subtract, multiply, divide = map(_ufunc, (np.add, np.subtract, np.multiply, np.divide))
 maximum, minimum, square, sqrt = map(_ufunc, (np.maximum, np.minimum, np.square, np.sqrt))
 exp, log, tanh = map(_ufunc, (np.exp, np.log, np.tanh))
+isfinite, isnan, matmul = map(_ufunc, (np.isfinite, np.isnan, np.matmul))
 
 
 def _new(values: np.ndarray) -> ndarray:
@@ -109,6 +110,34 @@ def where(condition: ndarray, x: Any = None, y: Any = None) -> ndarray:
     return launch(np.where, condition, x, y)
 
 
+def amax(a: ndarray, axis: Any = None) -> ndarray:
+    return a.max(axis)
+
+
+def round(a: ndarray, decimals: int = 0, out: Any = None) -> ndarray:
+    return a.round(decimals, out)
+
+
+def clip(a: ndarray, a_min: Any, a_max: Any, out: Any = None) -> ndarray:
+    return launch(np.clip, a, a_min, a_max, out=out)
+
+
+def sort(a: ndarray) -> ndarray:
+    return launch(np.sort, a)
+
+
+def argsort(a: ndarray) -> ndarray:
+    return launch(np.argsort, a)
+
+
+def packbits(a: ndarray) -> ndarray:
+    return launch(np.packbits, a)
+
+
+def unpackbits(a: ndarray) -> ndarray:
+    return launch(np.unpackbits, a)
+
+
 def stack(tup: Any, axis: int = 0, out: Any = None, *, dtype: Any = None, casting: str = "same_kind") -> ndarray:
     return launch(lambda *values: np.stack(values, axis, dtype=dtype, casting=casting), *tup, out=out)
 
@@ -125,5 +154,9 @@ def _norm(x: ndarray, ord: Any = None, axis: Any = None, keepdims: bool = False)
     return launch(lambda values: np.linalg.norm(values, ord, axis, keepdims), x)
 
 
+def _qr(a: ndarray) -> tuple[ndarray, ndarray]:
+    return launch(lambda values: np.linalg.qr(values).Q, a), launch(lambda values: np.linalg.qr(values).R, a)
+
+
 lib = SimpleNamespace(stride_tricks=SimpleNamespace(as_strided=_as_strided))
-linalg = SimpleNamespace(norm=_norm)
+linalg = SimpleNamespace(norm=_norm, qr=_qr)

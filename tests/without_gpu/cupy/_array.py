@@ -158,6 +158,9 @@ class ndarray:
     def any(self, axis: Any = None, out: Any = None, keepdims: bool = False) -> ndarray:
         return launch(lambda values: values.any(axis, keepdims=keepdims), self, out=out)
 
+    def all(self, axis: Any = None, out: Any = None, keepdims: bool = False) -> ndarray:
+        return launch(lambda values: values.all(axis, keepdims=keepdims), self, out=out)
+
     def argmax(self, axis: Any = None, out: Any = None, dtype: Any = None, keepdims: bool = False) -> ndarray:
         return launch(lambda values: values.argmax(axis, keepdims=keepdims), self, out=out)
 
@@ -225,6 +228,8 @@ def _operands(operands: tuple[Any, ...]) -> tuple[list[Any], list[tuple[Memory, 
                     f"The device where the array resides ({operand._memory.device}) is different from the current "
                     f"device ({CURRENT.device}). Peer access is unavailable between these devices."
                 )
+            if not operand._values.flags.aligned:
+                raise RuntimeError("cudaErrorMisalignedAddress: misaligned address")
         elif not isinstance(operand, bool | int | float | complex | np.generic):
             raise TypeError(f"Unsupported type {type(operand)}")
     arrays = [operand for operand in operands if isinstance(operand, ndarray)]
@@ -266,4 +271,5 @@ for _name in ("add", "sub", "mul", "truediv", "floordiv", "pow", "matmul", "and"
 for _name in ("eq", "ne", "lt", "le", "gt", "ge"):
     setattr(ndarray, f"__{_name}__", _operator(getattr(operator, _name))[0])
 ndarray.__neg__ = lambda self: launch(operator.neg, self)
+ndarray.__abs__ = lambda self: launch(abs, self)
 ndarray.__module__ = "cupy"

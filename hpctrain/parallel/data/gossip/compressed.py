@@ -10,7 +10,7 @@ preserved.
 
 Bytes sent per rank and step: `payload_bytes` of the compressor (`compress/`) for each bucket, to each neighbour; before
 the first step, once, the weights.
-Memory: the weights once for each neighbour and once more, in the host.
+Memory: the weights once for each neighbour and once more.
 
 Koloskova, Stich and Jaggi 2019, "Decentralized stochastic optimization and gossip algorithms with compressed
 communication", algorithm 2; x hat there is c here, and gamma is the rate.
@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
-import numpy as np
-
-from hpctrain.arrays.library import library_of
+from hpctrain.arrays.packing import Packing
+from hpctrain.arrays.portable import copy_of
 from hpctrain.collectives.group import Group
 from hpctrain.compress.compressor import Compressor
 from hpctrain.compress.power_sgd import matrices_in
@@ -47,7 +47,7 @@ class PublicCopies:
 
     compressor: Compressor
     rate: float
-    copies: dict[int, np.ndarray]
+    copies: dict[int, Any]
 
 
 class CompressedGossipWeights(GossipWeights):
@@ -68,11 +68,11 @@ class CompressedGossipWeights(GossipWeights):
         self._public = [self._make(number, bucket) for number, bucket in enumerate(buckets)]
 
     def _make(self, number: int, bucket: Bucket) -> PublicCopies:
-        weights = library_of(bucket.weights).to_host(bucket.weights)
-        compressor = compressor_of(self._settings, self._seed, number, weights.dtype, bucket.places)
+        weights = self._route.read(bucket.weights, bucket.places)
+        compressor = compressor_of(self._settings, self._seed, number, weights, Packing(bucket.places).places)
         ranks = [self._neighbourhood.rank, *(peer for peer, _ in self._neighbourhood.present.sources)]
         return PublicCopies(
-            compressor, mixing_rate(self._settings, bucket.places), {rank: weights.copy() for rank in ranks}
+            compressor, mixing_rate(self._settings, bucket.places), {rank: copy_of(weights) for rank in ranks}
         )
 
     def before_step(self) -> None:
@@ -80,12 +80,12 @@ class CompressedGossipWeights(GossipWeights):
         if self._neighbourhood.round[0] == 0:
             with self._group.calls.piece("gossip"):
                 for bucket, public in zip(self._buckets, self._public, strict=True):
-                    weights = library_of(bucket.weights).to_host(bucket.weights)
+                    weights = self._route.read(bucket.weights, bucket.places)
                     for peer, _, theirs in self._neighbourhood.exchange(weights):
                         public.copies[peer][...] = theirs
                     public.copies[self._neighbourhood.rank][...] = weights
 
-    def _mix(self, number: int, weights: np.ndarray) -> None:
+    def _mix(self, number: int, weights: Any) -> None:
         public = self._public[number]
         own = public.copies[self._neighbourhood.rank]
         payload = public.compressor.encode(weights - own)
@@ -97,9 +97,9 @@ class CompressedGossipWeights(GossipWeights):
             weights, own, [Received(peer, public.rate * its, public.copies[peer]) for peer, its, _ in received]
         )
 
-    def state(self) -> StateArrays:
+    def _arrays(self) -> dict[str, Any]:
         """Also includes copies, and the state of compressors."""
-        arrays = super().state()
+        arrays = super()._arrays()
         for number, public in enumerate(self._public):
             arrays |= {f"copy/{number}/{rank}": copy for rank, copy in public.copies.items()}
             arrays |= {f"compressor/{number}/{name}": its for name, its in public.compressor.state().items()}

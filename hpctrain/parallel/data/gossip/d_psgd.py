@@ -18,15 +18,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
-
-from hpctrain.arrays.library import host_buffer, library_of
+from hpctrain.arrays.portable import zeros
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import Request, Steps
-from hpctrain.comm.solo import CompletedRequest
+from hpctrain.comm.communicator import Steps
+from hpctrain.layout.mixing import Mixing
 from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood, add_differences
+from hpctrain.parallel.data.route import OverlappedRoute, load_onto, stored
 from hpctrain.parallel.data.weight_sync.replicated import Replicas
-from hpctrain.parallel.state import StateArrays, load_arrays
+from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Bucket
 
 
@@ -37,18 +36,19 @@ class GossipWeights(Replicas):
         """`topology` is the name of the graph, for messages."""
         super().__init__(group)
         self._neighbourhood = neighbourhood
+        self._route = neighbourhood.route
         self._topology = topology
 
     def after_step(self) -> None:
         """Run a gossip round."""
         with self._group.calls.piece("gossip"):
             for number, bucket in enumerate(self._buckets):
-                with host_buffer(bucket.weights) as weights:
+                with self._route.buffer(bucket.weights, bucket.places) as weights:
                     self._mix(number, weights)
             self._neighbourhood.advance()
 
-    def _mix(self, number: int, weights: np.ndarray) -> None:
-        """Run the round for the weights of one bucket, 1-D and in host memory."""
+    def _mix(self, number: int, weights: Any) -> None:
+        """Run the round for the weights of one bucket, a buffer of the route."""
         add_differences(weights, weights, self._neighbourhood.exchange(weights))
 
     def start_again(self) -> None:
@@ -56,13 +56,17 @@ class GossipWeights(Replicas):
         self._neighbourhood.round[0] = 0
 
     def state(self) -> StateArrays:
-        """The number of the round."""
+        """In host memory."""
+        return {name: stored(array) for name, array in self._arrays().items()}
+
+    def _arrays(self) -> dict[str, Any]:
+        """Arrays that later steps depend on, of any library: the number of the round."""
         return {"round": self._neighbourhood.round}
 
     def load_state(self, state: StateArrays) -> None:
         """Raises CheckpointError if the state is of another kind of gossip."""
         settings = "parallel.gossip, overlap, compression, topology and mixing_matrix, and comm.bucket_bytes"
-        load_arrays(self.state(), state, "gossip", settings)
+        load_onto(self._arrays(), state, "gossip", settings)
 
     def report(self) -> dict[str, Any]:
         """How fast ranks would converge without further steps."""
@@ -81,30 +85,29 @@ class OverlappedGossipWeights(GossipWeights):
     without overlap. The delay is always one step, however fast the network is, so a run is bitwise repeatable. W is
     doubly stochastic, so the pending differences sum to 0 over ranks, and do not change the mean.
 
-    Bytes sent: as without overlap. Memory: the weights twice more, in the host.
+    Bytes sent: as without overlap. Memory: the weights twice more.
     """
 
-    def __init__(self, group: Group, neighbourhood: Neighbourhood, topology: str) -> None:
-        """The messages of the neighbourhood are for background communication."""
-        super().__init__(group, neighbourhood, topology)
-        self._sent: list[np.ndarray] = []
-        self._differences: list[np.ndarray] = []  # for each bucket, the change to apply after the next step
-        self._round_under_way: Request = CompletedRequest()
+    def __init__(self, group: Group, route: OverlappedRoute, mixing: Mixing, topology: str) -> None:
+        super().__init__(group, Neighbourhood(route, mixing), topology)
+        self._sent: list[Any] = []
+        self._differences: list[Any] = []  # for each bucket, the change to apply after the next step
+        self._overlap = route
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """No round is in progress yet."""
         super().attach(buckets)
-        self._sent = [library_of(bucket.weights).to_host(bucket.weights) for bucket in buckets]
-        self._differences = [np.zeros_like(sent) for sent in self._sent]
+        self._sent = [self._route.copy(bucket.weights, bucket.places) for bucket in buckets]
+        self._differences = [zeros(sent, len(sent)) for sent in self._sent]
 
     def after_step(self) -> None:
         """Apply the round started after the last step, and start the next one."""
-        self._round_under_way.wait()
+        self._overlap.wait()
         for bucket, sent, difference in zip(self._buckets, self._sent, self._differences, strict=True):
-            with host_buffer(bucket.weights) as weights:
+            with self._route.buffer(bucket.weights, bucket.places) as weights:
                 weights += difference
                 sent[...] = weights
-        self._round_under_way = self._group.run_in_background("gossip", self._exchange())
+        self._overlap.start("gossip", self._exchange())
 
     def start_again(self) -> None:
         """Also drops the differences of the old weights."""
@@ -123,11 +126,11 @@ class OverlappedGossipWeights(GossipWeights):
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """The plain mean; a round in progress is applied later."""
-        self._round_under_way.wait()
+        self._overlap.wait()
         with super().consensus():
             yield
 
-    def state(self) -> StateArrays:
+    def _arrays(self) -> dict[str, Any]:
         """Also includes the result of the last round, which is applied after the next step."""
-        self._round_under_way.wait()
-        return {**super().state(), **{f"difference/{number}": its for number, its in enumerate(self._differences)}}
+        self._overlap.wait()
+        return {**super()._arrays(), **{f"difference/{number}": its for number, its in enumerate(self._differences)}}

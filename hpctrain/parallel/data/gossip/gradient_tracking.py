@@ -5,7 +5,7 @@
 W is doubly stochastic, so the mean of the estimates equals the mean of the newest gradients of all ranks, and the
 estimates converge to it. So a rank with different data does not converge to its own optimum.
 
-Bytes sent per rank and step: the gradients, to each neighbour. Memory: the gradients twice more, in the host.
+Bytes sent per rank and step: the gradients, to each neighbour. Memory: the gradients twice more.
 
 Pu and Nedic 2018, "A distributed stochastic gradient tracking method".
 """
@@ -14,15 +14,14 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
-from hpctrain.arrays.library import host_buffer, library_of
+from hpctrain.arrays.portable import copy_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.gossip.d_psgd import GossipWeights
 from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood, add_differences
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
-from hpctrain.parallel.state import StateArrays, load_arrays
+from hpctrain.parallel.data.route import load_onto, stored
+from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Notes, Places
 
 
@@ -33,15 +32,14 @@ class TrackedGradients(PrivateGradientBuffers):
         super().__init__(group)
         self.description = description
         self._neighbourhood = neighbourhood
-        self._estimates: list[np.ndarray] = []
-        self._last: list[np.ndarray] = []
+        self._estimates: list[Any] = []
+        self._last: list[Any] = []
 
     def allocate(self, like: Any, length: int, places: Places = ()) -> Any:
         """Allocates private memory."""
         buffer = super().allocate(like, length, places)
-        zeros = library_of(buffer).to_host(buffer)
-        self._estimates.append(zeros)
-        self._last.append(zeros.copy())
+        self._estimates.append(self._neighbourhood.route.copy(buffer, places))
+        self._last.append(copy_of(self._estimates[-1]))
         return buffer
 
     def finish(self, notes: Notes) -> None:
@@ -51,8 +49,8 @@ class TrackedGradients(PrivateGradientBuffers):
     def track(self) -> None:
         """Replace the gradients in the gradient buffers by estimates of their mean. All ranks."""
         with self._group.calls.piece("gradient tracking"):
-            for buffer, estimate, last in zip(self._gradient_buffers, self._estimates, self._last, strict=True):
-                with host_buffer(buffer) as gradient:
+            for number, (estimate, last) in enumerate(zip(self._estimates, self._last, strict=True)):
+                with self._neighbourhood.route.buffer(self._gradient_buffers[number], self._places[number]) as gradient:
                     add_differences(estimate, estimate, self._neighbourhood.exchange(estimate))
                     estimate += gradient - last
                     last[...] = gradient
@@ -61,13 +59,16 @@ class TrackedGradients(PrivateGradientBuffers):
 
     def state(self) -> StateArrays:
         """The number of the round, the estimates and the last gradients."""
+        return {name: stored(array) for name, array in self._arrays().items()}
+
+    def _arrays(self) -> dict[str, Any]:
         estimates = {f"estimate/{number}": array for number, array in enumerate(self._estimates)}
         last = {f"gradient/{number}": array for number, array in enumerate(self._last)}
         return {"round": self._neighbourhood.round, **estimates, **last}
 
     def load_state(self, state: StateArrays) -> None:
         """Raises CheckpointError if the state is of another kind of gossip."""
-        load_arrays(self.state(), state, "gradient tracking", "parallel.gossip and comm.bucket_bytes")
+        load_onto(self._arrays(), state, "gradient tracking", "parallel.gossip and comm.bucket_bytes")
 
 
 class TrackingGossipWeights(GossipWeights):

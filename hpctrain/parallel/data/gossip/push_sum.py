@@ -7,7 +7,7 @@
 If rows do not sum to 1, mixing changes weights even if all ranks agree. The scalars w change in the same way, so
 dividing by them corrects this. Columns that sum to 1 preserve the sum of all x and of all w.
 
-Bytes sent per rank and step: the weights and 8 bytes, to each neighbour. Memory: the weights once more, in the host.
+Bytes sent per rank and step: the weights and 8 bytes, to each neighbour. Memory: the weights once more.
 
 Assran et al. 2019, "Stochastic gradient push for distributed deep learning", algorithm 1; Kempe, Dobra and Gehrke 2003,
 "Gossip-based computation of aggregate information".
@@ -16,14 +16,14 @@ Assran et al. 2019, "Stochastic gradient push for distributed deep learning", al
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of
+from hpctrain.arrays.library import namespace_of
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.data.gossip.d_psgd import GossipWeights
 from hpctrain.parallel.data.gossip.neighbourhood import Neighbourhood, weigh
-from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Bucket
 
 
@@ -33,21 +33,21 @@ class PushSumWeights(GossipWeights):
     def __init__(self, group: Group, neighbourhood: Neighbourhood, topology: str) -> None:
         """Columns of the neighbourhood's weights sum to 1."""
         super().__init__(group, neighbourhood, topology)
-        self._numerators: list[np.ndarray] = []
+        self._numerators: list[Any] = []
         self._weight = np.ones(1)
         self._last_weight = 1.0  # the last divisor of the numerators
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Allocate the numerators."""
         super().attach(buckets)
-        self._numerators = [library_of(bucket.weights).to_host(bucket.weights) for bucket in buckets]
+        self._numerators = [self._route.copy(bucket.weights, bucket.places) for bucket in buckets]
 
     def before_step(self) -> None:
         """The initial weights are the first numerators."""
         if self._neighbourhood.round[0] == 0:
             self._weight[0] = 1
             for bucket, numerator in zip(self._buckets, self._numerators, strict=True):
-                numerator[...] = library_of(bucket.weights).to_host(bucket.weights)
+                numerator[...] = self._route.read(bucket.weights, bucket.places)
 
     def after_step(self) -> None:
         """Run a round: the push-sum weight is sent first."""
@@ -56,21 +56,22 @@ class PushSumWeights(GossipWeights):
             self._push(self._weight)
         super().after_step()
 
-    def _mix(self, number: int, weights: np.ndarray) -> None:
+    def _mix(self, number: int, weights: Any) -> None:
         numerator = self._numerators[number]
         numerator += weights - numerator / self._last_weight
         self._push(numerator)
-        np.divide(numerator, float(self._weight[0]), out=weights)
+        namespace_of(weights).divide(numerator, float(self._weight[0]), out=weights)
 
-    def _push(self, array: np.ndarray) -> None:
+    def _push(self, array: Any) -> None:
         received = self._neighbourhood.exchange(array)
         weigh(array, self._neighbourhood.present.own_weight, received)
 
     def _contribute(self, number: int, bucket: Bucket) -> None:
         if self._neighbourhood.round[0]:
-            library_of(bucket.weights).from_host(self._numerators[number], bucket.weights)
+            with self._route.buffer(bucket.weights, bucket.places) as weights:
+                weights[...] = self._numerators[number]
 
-    def state(self) -> StateArrays:
+    def _arrays(self) -> dict[str, Any]:
         """Also includes numerators and push-sum weight."""
         numerators = {f"numerator/{number}": array for number, array in enumerate(self._numerators)}
-        return {**super().state(), "weight": self._weight, **numerators}
+        return {**super()._arrays(), "weight": self._weight, **numerators}

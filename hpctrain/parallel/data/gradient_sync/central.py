@@ -5,14 +5,17 @@ This is the historical baseline: rank 0 receives (p-1) n bytes per step, so the 
 
 from __future__ import annotations
 
-import numpy as np
+from typing import Any
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.packing import Packing
+from hpctrain.arrays.portable import empty
 from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.averaging import CompressionErrors
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Notes
 
 
@@ -21,22 +24,26 @@ class CentralGradients(PrivateGradientBuffers):
 
     description = "central (rank 0 updates)"
 
+    def __init__(self, group: Group, route: Route) -> None:
+        super().__init__(group)
+        self._route = route
+
     def finish(self, notes: Notes) -> None:
         """Gather at rank 0, and add in rank order."""
         self._group.all_reduce(notes, Op.SUM)
         for number, gradient_buffer in enumerate(self._gradient_buffers):
-            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
+            with self._group.traffic.timed(), self._route.buffer(gradient_buffer, self._places[number]) as buffer:
                 self._add_at_root(number, buffer)
 
-    def _add_at_root(self, number: int, buffer: np.ndarray) -> None:
+    def _add_at_root(self, number: int, buffer: Any) -> None:
         comm = self._group.comm
         if comm.rank:
-            comm.send(buffer, 0)
+            wait_for(self._route.exchange(sends=[(buffer, 0)]))
             return
-        incoming = np.empty_like(buffer)
+        incoming = empty(buffer, len(buffer))
         for other in range(1, comm.size):
-            comm.recv(incoming, other)
-            Op.MEAN.combine(buffer, incoming)
+            wait_for(self._route.exchange(receives=[(incoming, other)]))
+            buffer += incoming
         Op.MEAN.finish(buffer, comm.size)
 
     def finish_everywhere(self, notes: Notes) -> None:
@@ -53,21 +60,21 @@ class CentralGradients(PrivateGradientBuffers):
 class CompressedCentralGradients(CompressionErrors, CentralGradients):
     """Implements `GradientSync` for central aggregation of compressed gradients."""
 
-    def __init__(self, group: Group, settings: Parallel, seed: int) -> None:
+    def __init__(self, group: Group, route: Route, settings: Parallel, seed: int) -> None:
         CompressionErrors.__init__(self, settings, seed)
-        CentralGradients.__init__(self, group)
+        CentralGradients.__init__(self, group, route)
         self.description = f"central (rank 0 updates, {settings.compression})"
 
-    def _add_at_root(self, number: int, buffer: np.ndarray) -> None:
-        feedback = self.feedback(number, buffer, self._places[number])
+    def _add_at_root(self, number: int, buffer: Any) -> None:
+        feedback = self.feedback(number, buffer, Packing(self._places[number]).places)
         payload = feedback.encode(buffer)
         comm = self._group.comm
         if comm.rank:
-            comm.send(payload, 0)
+            wait_for(self._route.exchange(sends=[(payload, 0)]))
             return
         buffer[...] = 0
         feedback.compressor.add(payload, buffer)
         for other in range(1, comm.size):
-            comm.recv(payload, other)
+            wait_for(self._route.exchange(receives=[(payload, other)]))
             feedback.compressor.add(payload, buffer)
         Op.MEAN.finish(buffer, comm.size)

@@ -11,7 +11,7 @@ libraries, and without MPI.
 
 Bytes sent per rank and step, for gradients of n bytes: (k+1) (p-1)/p n, where k is the number of partial sums of the
 rank. k is 1, as for a ring, if p and the number of micro-batches are powers of two; otherwise at most 2 log2(m) + 1 for
-m micro-batches on the rank. Additional memory compared with all-reduce: k+1 times n, in host memory.
+m micro-batches on the rank. Additional memory compared with all-reduce: k+1 times n.
 
 Demmel and Nguyen, "Parallel reproducible summation", IEEE Transactions on Computers 64 (2015), section 1, describe a
 fixed order of summation; their method also makes the sum independent of the order, at a higher cost.
@@ -26,8 +26,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer, library_of
-from hpctrain.collectives.all_gather import all_gather
+from hpctrain.arrays.portable import copy_of, empty
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import wait_for
 from hpctrain.comm.operation import Op
@@ -35,6 +34,7 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.summation_tree import Subtree, TreeSum, subtrees
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import Notes, Trainable
@@ -50,8 +50,9 @@ class ReproducibleGradients(PrivateGradientBuffers):
     loss_scale = 1
     is_reproducible = True
 
-    def __init__(self, group: Group, num_micro_batches: int) -> None:
+    def __init__(self, group: Group, route: Route, num_micro_batches: int) -> None:
         super().__init__(group)
+        self._route = route
         self._num_micro_batches = num_micro_batches
         cuts = blocks(num_micro_batches, group.size)
         self._mine = cuts[group.rank]
@@ -66,7 +67,7 @@ class ReproducibleGradients(PrivateGradientBuffers):
         """Start a new step."""
         self._next = self._mine.start
         # sums by buffer
-        self._sums = defaultdict[int, TreeSum[np.ndarray]](lambda: TreeSum(self._num_micro_batches, _add))
+        self._sums = defaultdict[int, TreeSum[Any]](lambda: TreeSum(self._num_micro_batches, _add))
         self._parts: list[dict[int, Any]] = []  # for each pass, by buffer, gradients of weights that several stages use
         self._notes: list[np.ndarray] = []
 
@@ -95,7 +96,7 @@ class ReproducibleGradients(PrivateGradientBuffers):
         """Take the gradients of this pass, so that the next pass starts from 0."""
         self._notes.append(trainable.collect())
         if self._tied:
-            self._parts.append({number: _copy(self._gradient_buffers[number]) for number in self._tied})
+            self._parts.append({number: copy_of(self._gradient_buffers[number]) for number in self._tied})
         for number, buffer in enumerate(self._gradient_buffers):
             if number not in self._tied:
                 self._push(number, self._next, buffer)
@@ -104,7 +105,7 @@ class ReproducibleGradients(PrivateGradientBuffers):
         trainable.forget_gradients()
 
     def _push(self, number: int, micro_batch: int, gradient: Any) -> None:
-        self._sums[number].push(Subtree(micro_batch, micro_batch + 1), library_of(gradient).to_host(gradient))
+        self._sums[number].push(Subtree(micro_batch, micro_batch + 1), self._route.copy(gradient))
 
     def finish(self, notes: Notes) -> None:
         """Sum every gradient buffer over all micro-batches. Of notes, which are flags, the largest is used."""
@@ -112,42 +113,35 @@ class ReproducibleGradients(PrivateGradientBuffers):
             self._add_up(parts)
             for number, gradient in parts.items():
                 self._push(number, micro_batch, gradient)
-        for empty in subtrees(slice(self._next, self._mine.stop), self._num_micro_batches):
+        for unused in subtrees(slice(self._next, self._mine.stop), self._num_micro_batches):
             for number, buffer in enumerate(self._gradient_buffers):
-                self._sums[number].push(empty, library_of(buffer).to_host(private(buffer, len(buffer))))
+                self._sums[number].push(unused, self._route.read(private(buffer, len(buffer))))
         for earlier in self._notes:  # only those of the model
             np.maximum(notes[: len(earlier)], earlier, out=notes[: len(earlier)])
         self._group.all_reduce(notes, Op.MAX)
         with self._group.traffic.timed():
             for number, buffer in enumerate(self._gradient_buffers):
-                with host_buffer(buffer) as total:
+                with self._route.buffer(buffer) as total:
                     self._add_ranks([sums for _, sums in self._sums[number].parts], total)
         self._begin()
 
-    def _add_ranks(self, own: list[np.ndarray], total: np.ndarray) -> None:
+    def _add_ranks(self, own: list[Any], total: Any) -> None:
         """Set `total` to the sum of all ranks' partial sums."""
         comm = self._group.comm
-        cuts = blocks(total.size, comm.size)
+        cuts = blocks(len(total), comm.size)
         mine = cuts[comm.rank]
-        parts = [[np.empty(mine.stop - mine.start, total.dtype) for _ in its] for its in self._partials]
+        parts = [[empty(total, mine.stop - mine.start) for _ in its] for its in self._partials]
         parts[comm.rank] = [sums[mine] for sums in own]
         peers = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
-        transfers = [comm.irecv(part, peer) for peer in peers for part in parts[peer]]
-        transfers += [comm.isend(sums[cuts[peer]], peer) for peer in peers for sums in own]
-        wait_for(transfers)
-        tree: TreeSum[np.ndarray] = TreeSum(self._num_micro_batches, _add)
+        sends = [(sums[cuts[peer]], peer) for peer in peers for sums in own]
+        wait_for(self._route.exchange(sends, [(part, peer) for peer in peers for part in parts[peer]]))
+        tree: TreeSum[Any] = TreeSum(self._num_micro_batches, _add)
         for subtree, part in zip(chain(*self._partials), chain(*parts), strict=True):
             tree.push(subtree, part)
         total[mine] = tree.parts[0][1]
-        all_gather(comm, [total[cut] for cut in cuts])
+        self._route.all_gather([total[cut] for cut in cuts])
 
 
-def _add(left: np.ndarray, right: np.ndarray) -> np.ndarray:
-    np.add(left, right, out=left)
+def _add(left: Any, right: Any) -> Any:
+    left += right
     return left
-
-
-def _copy(buffer: Any) -> Any:
-    copy = private(buffer, len(buffer))
-    copy[...] = buffer
-    return copy

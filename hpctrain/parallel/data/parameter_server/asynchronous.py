@@ -25,7 +25,8 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import OwnGradients
 from hpctrain.parallel.data.parameter_server.server import Server
 from hpctrain.parallel.data.parameter_server.shard_optimizer import shard_optimizer
 from hpctrain.parallel.data.parameter_server.shards import Servers, ServerShard, gather_parts
-from hpctrain.parallel.data.parameter_server.worker import PushCodec, Worker
+from hpctrain.parallel.data.parameter_server.worker import DeviceWorker, PushCodec, Worker
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_sync.staleness import SampledWeights, StaleWeights, histogram
 from hpctrain.parallel.state import Segment, StateArrays, StateSource
 from hpctrain.parallel.trainable import Bucket, Notes
@@ -48,10 +49,11 @@ class PulledWeights(StaleWeights):
         optimizer: Any,
         bound: float,
         meanwhile: Callable[[], None],
+        like: Any = None,
     ) -> None:
         """`bound`: maximum number of steps that a worker may be ahead, or inf; `meanwhile` is called while it waits.
 
-        All ranks.
+        `like`: an array of the model, if it has a transport. All ranks.
         """
         self.servers = servers
         self.bound = bound
@@ -59,7 +61,11 @@ class PulledWeights(StaleWeights):
         self._group = group
         self._of_job = optimizer
         self._meanwhile = meanwhile
-        self._channel = group.nodes.channel()
+        channel = group.nodes.channel()
+        # A rank that computes must serve in a thread, which cannot use the transport.
+        self.is_on_device = like is not None and not set(servers.ranks) & set(servers.workers)
+        self._route = Route(channel, group.transport(like, "servers") if self.is_on_device else None)
+        self._of_all = Route(group.comm, None if like is None else group.transport(like))
         self._server: Server | None = None
         self._worker: Worker | None = None
         self._in_round = False
@@ -69,8 +75,7 @@ class PulledWeights(StaleWeights):
         """Create the server and the worker of this rank, if it has these roles."""
         rank = self._group.rank
         super().attach(buckets)
-        pieces = [self.servers.part_of(rank, number, len(its.weights)) for number, its in enumerate(buckets)]
-        self._shard = ServerShard(buckets, pieces)
+        self._shard = ServerShard(buckets, self.servers, self._route)
         self._sampled = SampledWeights(
             buckets,
             "servers hold them, and the next step would undo it. Make the change on all ranks inside "
@@ -80,14 +85,18 @@ class PulledWeights(StaleWeights):
         if rank in self.servers.ranks:
             index = self.servers.ranks.index(rank)
             readers = [
-                self.pushes.reader(number, index, self._shard.weights[number], pieces[number], bucket.places)
+                self.pushes.reader(
+                    number, index, self._shard.weights[number], self._shard.pieces[number], bucket.places
+                )
                 for number, bucket in enumerate(buckets)
             ]
             self._server = Server(
-                self._group, self._channel, self.servers.workers, self._shard, readers, self._optimizer, self.bound
+                self._group, self._route, self.servers.workers, self._shard, readers, self._optimizer, self.bound
             )
         if rank in self.servers.workers:
-            self._worker = Worker(self._channel, self.servers, self.pushes, buckets)
+            kind = DeviceWorker if self.is_on_device else Worker
+            route = Route(self._route.comm, self._route.transport or self._of_all.transport)
+            self._worker = kind(route, self.servers, self.pushes, buckets)
 
     def begin_round(self) -> None:
         """At the first step after ranks have met: all have the same weights."""
@@ -104,7 +113,7 @@ class PulledWeights(StaleWeights):
     def before_step(self) -> None:
         """Raises ModelError if a worker has changed the weights that it pulled."""
         if self._worker:
-            self._sampled.check()
+            self._sampled.check()  # which also waits for the gradients, as `DeviceWorker.push` requires
 
     def is_ready(self, step: int) -> bool:
         """A rank that only serves follows the worker with the most steps. Steps count from 1."""
@@ -147,7 +156,7 @@ class PulledWeights(StaleWeights):
             self._shard.copy_weights_to(self._buckets)
         self._group.comm.idle_barrier()
         for number, bucket in enumerate(self._buckets):
-            gather_parts(self._group, self.servers, number, bucket.weights)
+            gather_parts(self._group, self._of_all, self.servers, number, bucket.weights, bucket.places)
 
     def optimizer_state(self) -> Iterable[Segment]:
         """The state on the servers."""

@@ -2,21 +2,31 @@
 
 A round begins with the first gradient after ranks have synchronised, and ends when all workers have announced that they
 synchronise again.
+
+Two threads must not use NCCL on one GPU at the same time, and the loop may use it. So with a transport the server has
+no thread: it works whenever its rank waits.
 """
 
 from __future__ import annotations
 
+import threading
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpctrain.arrays.portable import empty
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, Condition
-from hpctrain.comm.communicator import Communicator, Request, Steps, wait_for
+from hpctrain.comm.backoff import WHILE_WAITING
+from hpctrain.comm.communicator import Request, Steps, wait_for
 from hpctrain.compress.compressor import Compressor
 from hpctrain.parallel.data.parameter_server.shard_optimizer import ShardOptimizer
 from hpctrain.parallel.data.parameter_server.shards import ServerShard
 from hpctrain.parallel.data.parameter_server.worker import Header, RequestKind, Tag
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_sync.staleness import Staleness
 
 
@@ -35,25 +45,23 @@ class Server:
     def __init__(
         self,
         group: Group,
-        channel: Communicator,
+        route: Route,
         workers: Sequence[int],
         shard: ServerShard,
         readers: Sequence[Compressor],
         optimizer: ShardOptimizer,
         bound: float,
     ) -> None:
-        """`channel` is used only for these messages, `readers`, one for each bucket, decode payloads, and `bound` may
-        be inf.
-        """
+        """`route` is only for these messages, `readers` decode the payloads of each bucket, and `bound` may be inf."""
         self._group = group
-        self._channel = channel
+        self._route = route
         self._workers = workers
         self._shard = shard
         self._readers = readers
         self._optimizer = optimizer
         self._bound = bound
         self._payload_bytes = [
-            reader.payload_bytes(weights.size, weights.itemsize) if weights.size else 0
+            reader.payload_bytes(len(weights), weights.itemsize) if len(weights) else 0
             for reader, weights in zip(readers, shard.weights, strict=True)
         ]
         self.updates_missed = Staleness()
@@ -66,11 +74,15 @@ class Server:
         """Start a round; all workers have the weights of the shard."""
         length = len(self._optimizer.rates_and_marks())
         self._version = 0
+        kind = DeviceConnection if self._route.transport else HostConnection
         self._connections = [
-            WorkerConnection(self._channel, worker, length, self._payload_bytes, self._shard.weights)
-            for worker in self._workers
+            kind(self._route, worker, length, self._payload_bytes, self._shard.weights) for worker in self._workers
         ]
-        self._round = self._group.run_in_background("last pushes", self._serve())
+        if self._route.transport:
+            self._round = BackgroundTask(self._serve(), partial(self._group.calls.piece, "last pushes"))
+            _run_in_waits(self._round)
+        else:
+            self._round = self._group.run_in_background("last pushes", self._serve())
 
     def close(self) -> None:
         """End the round: wait until all workers have left it; raises errors of the background thread."""
@@ -78,7 +90,9 @@ class Server:
             self._round.wait()
 
     def check(self) -> None:
-        """Raise errors of the background thread."""
+        """Raise errors of the background thread; without one, serve the requests that have arrived."""
+        if self._round is not None and self._route.transport:
+            self._round.test()
         if self._round is not None and self._round.has_ended:
             self._round.wait()
 
@@ -125,53 +139,67 @@ class Server:
                 connection.clock = request.clock
             case RequestKind.PULL:
                 connection.missed = connection.clock - self._slowest
-                connection.answer(self._version, request.version)
+                connection.answer(self._version, request)
+            case RequestKind.FETCH:
+                connection.answer(self._version, request)
 
     def _update(self, connection: WorkerConnection, request: Header) -> None:
         """Apply one worker's gradient."""
-        gradients = self._shard.gradients
-        for gradient, payload, reader in zip(gradients, connection.payloads, self._readers, strict=True):
-            if payload.size:
+        gradients, push = self._shard.gradients, connection.take_push(self._version)
+        for gradient, payload, reader in zip(gradients, push.payloads, self._readers, strict=True):
+            if len(payload):
                 gradient[...] = 0
+                reader.last_step = push.last_step
                 reader.add(payload, gradient)
-        self._optimizer.step(connection.rates_and_marks.tolist())
+        self._optimizer.step(push.rates_and_marks)
         self.updates_missed.add(self._version - request.version)
         self.clocks_missed.add(connection.missed)
         self._version += 1
 
 
-class WorkerConnection:
-    """Handles the requests of one worker in order, without blocking: a worker may be suspended at any time.
+def _run_in_waits(task: BackgroundTask[None]) -> None:
+    """Let the waits of this thread run a task. They raise its error, because workers would never end them."""
+    thread = threading.current_thread()
 
-    It stores the data being sent or received: a payload for each bucket, and a copy of the weights, which keep
-    changing.
+    def work() -> bool:
+        if threading.current_thread() is not thread:
+            return False
+        advanced = task.advance()
+        if task.has_ended and work in WHILE_WAITING:
+            WHILE_WAITING.remove(work)
+            if advanced:
+                task.wait()
+        return advanced
+
+    WHILE_WAITING.append(work)
+
+
+class Push(NamedTuple):
+    """A payload for each bucket, the inputs of `ShardOptimizer.step`, and `Compressor.last_step` on a device."""
+
+    payloads: Sequence[Any]
+    rates_and_marks: list[float]
+    last_step: int = 0
+
+
+class WorkerConnection(ABC):
+    """Handles the requests of one worker in order.
 
     Attributes:
         clock: steps of the worker, as far as known here.
         missed: steps of the slowest worker that the weights it pulled last may lack.
         is_open: whether it may send further requests.
-        payloads: of its last push, for each bucket.
-        rates_and_marks: of that push; see `ShardOptimizer`.
         under_way: its last answer, until it has been sent.
     """
 
-    def __init__(
-        self,
-        comm: Communicator,
-        worker: int,
-        length: int,
-        payload_bytes: Sequence[int],
-        weights: Sequence[np.ndarray],
-    ) -> None:
-        """`length`: of `rates_and_marks`. `weights` are those of the server: of each bucket, a 1-D array."""
-        self._comm = comm
+    def __init__(self, route: Route, worker: int, weights: Sequence[Any], pushed: Sequence[np.ndarray]) -> None:
+        """`weights`: the server's, of each bucket. `pushed` receive the messages that follow the header of a push."""
+        self._route, self._comm = route, route.comm
         self._worker = worker
         self.clock = self.missed = 0
         self.is_open = True
-        self.rates_and_marks = np.empty(length)
-        self.payloads = [np.empty(num_bytes, np.uint8) for num_bytes in payload_bytes]
         self._weights = weights
-        self._copies = [np.empty_like(array) for array in weights]
+        self._pushed = pushed
         self._version = np.empty(1, np.int64)
         self._request = np.empty(3, np.int64)
         self._coming: list[Request] = []
@@ -189,9 +217,9 @@ class WorkerConnection:
         if self._head is None:
             self._head = Header(*self._request.tolist())
             if self._head.kind == RequestKind.PUSH:
-                payloads = (payload for payload in self.payloads if payload.size)
-                arrays: list[np.ndarray] = [self.rates_and_marks, *payloads]
-                self._coming = [self._comm.irecv(array, self._worker, Tag.PAYLOAD) for array in arrays]
+                self._coming = [
+                    self._comm.irecv(array, self._worker, Tag.PAYLOAD) for array in self._pushed if array.size
+                ]
         return self._head if self._has_come() else None
 
     def _has_come(self) -> bool:
@@ -206,14 +234,71 @@ class WorkerConnection:
         else:
             self._listen()
 
-    def answer(self, version: int, version_there: int) -> None:
+    @abstractmethod
+    def take_push(self, version: int) -> Push:
+        """The contents of the current request, a push."""
+
+    @abstractmethod
+    def answer(self, version: int, request: Header) -> None:
+        """Answer a request for the weights, which have this version."""
+
+
+class HostConnection(WorkerConnection):
+    """Over MPI, without blocking: a worker may be suspended at any time.
+
+    It stores a payload for each bucket, and a copy of the weights, which keep changing while they are sent.
+    """
+
+    def __init__(
+        self, route: Route, worker: int, length: int, payload_bytes: Sequence[int], weights: Sequence[Any]
+    ) -> None:
+        """`length`: of the rates and marks."""
+        payloads = [np.empty(num_bytes, np.uint8) for num_bytes in payload_bytes]
+        super().__init__(route, worker, weights, [np.empty(length), *payloads])
+        self._copies = [np.empty_like(array) for array in weights]
+
+    def take_push(self, version: int) -> Push:
+        """It has arrived."""
+        return Push(self._pushed[1:], self._pushed[0].tolist())
+
+    def answer(self, version: int, request: Header) -> None:
         """Send the version of the weights, and the weights too if the worker has an older version."""
         # returns immediately: the worker has received the last answer before it sends a request
         wait_for(self.under_way)
         self._version[0] = version
         self.under_way = [self._comm.isend(self._version, self._worker, Tag.ANSWER)]
-        if version != version_there:
+        if version != request.version:
             for copy, weights in zip(self._copies, self._weights, strict=True):
                 if copy.size:
                     copy[...] = weights
                     self.under_way.append(self._comm.isend(copy, self._worker, Tag.WEIGHTS))
+
+
+class DeviceConnection(WorkerConnection):
+    """By a transport. The stream makes transfers and updates in turn, so nothing is stored for a worker."""
+
+    def __init__(
+        self, route: Route, worker: int, length: int, payload_bytes: Sequence[int], weights: Sequence[Any]
+    ) -> None:
+        """`length`: of the rates and marks."""
+        super().__init__(route, worker, weights, [np.empty(length + 1)])
+        self._payload_bytes = payload_bytes
+
+    def take_push(self, version: int) -> Push:
+        """Tells the worker to send its payloads."""
+        payloads = [empty(self._weights[0], num_bytes, "uint8") for num_bytes in self._payload_bytes]
+        self._tell(version)
+        wait_for(self._route.exchange(receives=[(payload, self._worker) for payload in payloads]))
+        *rates_and_marks, last_step = self._pushed[0].tolist()
+        return Push(payloads, rates_and_marks, int(last_step))
+
+    def answer(self, version: int, request: Header) -> None:
+        """Weights only follow a fetch: after a pull, the worker may be waiting for something else."""
+        self._tell(version)
+        if request.kind == RequestKind.FETCH:
+            wait_for(self._route.exchange([(weights, self._worker) for weights in self._weights]))
+
+    def _tell(self, version: int) -> None:
+        """Completes the message, because a host that waits for its GPU sends nothing."""
+        self._version[0] = version
+        self._comm.send(self._version, self._worker, Tag.ANSWER)

@@ -1,7 +1,7 @@
 """The optimizer of a server: the same as that of the job, for the part of the weights that the server holds.
 
-Servers always compute with NumPy arrays in host memory, whatever device the model uses. The update of an element may
-only depend on its own gradient and state, because a part may begin anywhere.
+It computes where the shard is: on the device of the model if that has a transport, otherwise in host memory. The update
+of an element may only depend on its own gradient and state, because a part may begin anywhere.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from hpctrain.errors import ModelError
 from hpctrain.optim.optimizer import Optimizer
 from hpctrain.optim.options import option_groups
 from hpctrain.parallel.adapters.nn_state import NnOptimizerState
-from hpctrain.parallel.data.parameter_server.shards import ServerShard
+from hpctrain.parallel.data.parameter_server.shards import ServerShard, joined
+from hpctrain.parallel.data.route import restore
 from hpctrain.parallel.memory import StateMemory
 from hpctrain.parallel.state import Segment, StateSource
 from hpctrain.parallel.trainable import Bucket
@@ -77,7 +78,7 @@ class NnShardOptimizer:
             for its in parameters:
                 for key in (f"{its.name}.{kind}" for kind in optimizer.slots):
                     flat = on_host(before[key]).reshape(-1)
-                    own[key][...] = np.concatenate([flat[elements] for elements in its.elements])
+                    restore(joined(flat, its.elements), own[key])
         for key in optimizer.state_dict().keys() - {"step"}:
             optimizer.move_state(key, lambda array: array.reshape(-1)[:0].copy())
 
@@ -109,9 +110,12 @@ class TorchShardOptimizer:
     """Implements `ShardOptimizer` with a copy of the job's optimizer for the weights of the server."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, buckets: Sequence[Bucket], shard: ServerShard) -> None:
-        from torch import from_numpy
-
-        from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, cut_pieces
+        from hpctrain.parallel.adapters.torch_parameters import (
+            OwnedPart,
+            ParameterPlace,
+            channels_last_order,
+            cut_pieces,
+        )
         from hpctrain.parallel.adapters.torch_piece_step import PieceStep
 
         self._original = optimizer
@@ -119,16 +123,18 @@ class TorchShardOptimizer:
         self._twin = copy.copy(optimizer)
         self._twin.state = defaultdict(dict)
         self._twin.param_groups = [{**group} for group in optimizer.param_groups]
-        weights = [*map(from_numpy, shard.weights)]
-        self._gradients = [*map(from_numpy, shard.gradients)]
+        weights = [*map(_as_tensor, shard.weights)]
+        self._gradients = [*map(_as_tensor, shard.gradients)]
         at_address = {its.data_ptr(): its for its in chain(*self._groups) if its.numel()}
         self._names, places, pieces = list[str](), [], []
         for its in shard.parameters(buckets):
             parameter = at_address.get(buckets[its.bucket].weights[its.first :].data_ptr())
             if parameter is not None:  # otherwise no step changes it
                 self._names.append(its.name)
-                places.append(ParameterPlace(parameter, its.bucket, its.first, its.first + prod(its.shape)))
+                stop, order = its.first + prod(its.shape), channels_last_order(parameter)
+                places.append(ParameterPlace(parameter, its.bucket, its.first, stop, order))
                 pieces.append(cut_pieces(weights[its.bucket], its.start, its.elements))
+        self._places = places
         self._held = {place.parameter for place in places}
         self._marked: set[torch.Tensor] = set()  # parameters with a gradient in the current step
         memory = StateMemory.of_rank([slice(0, len(its)) for its in weights])
@@ -159,8 +165,9 @@ class TorchShardOptimizer:
     def step(self, rates_and_marks: Sequence[float]) -> None:
         """Parameters without a gradient do not change."""
         for number, group in enumerate(self._twin.param_groups):
-            # capturable is only for GPUs
-            own = {"params": group["params"], "lr": rates_and_marks[number], "capturable": False}
+            own = {"params": group["params"], "lr": rates_and_marks[number]}
+            if not any(gradient.is_cuda for gradient in self._gradients):
+                own["capturable"] = False  # which is only for GPUs
             group.update({**self._original.param_groups[number], **own})
         marks = zip(chain(*self._groups), rates_and_marks[len(self._groups) :], strict=True)
         self._marked = {parameter for parameter, mark in marks if mark and parameter in self._held}
@@ -170,12 +177,20 @@ class TorchShardOptimizer:
 
     def state(self) -> Iterator[Segment]:
         """For each parameter the elements on this server."""
+        from hpctrain.parallel.adapters.torch_piece_step import state_segment
+
         self.begin()
         for (index, kind), shape, start, values in self._step.state():
-            yield Segment(f"optimizer/{self._names[index]}/{kind}", shape, start, values)
+            yield state_segment(f"optimizer/{self._names[index]}/{kind}", shape, start, values, self._places[index])
 
     def load(self, source: StateSource) -> None:
         """Each server reads its parts."""
         from hpctrain.parallel.adapters.torch_piece_step import find_state
 
         self._step.load(source, find_state(source, self._names))
+
+
+def _as_tensor(buffer: Any) -> torch.Tensor:
+    import torch
+
+    return torch.from_numpy(buffer) if isinstance(buffer, np.ndarray) else buffer

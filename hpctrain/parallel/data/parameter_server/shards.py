@@ -17,15 +17,14 @@ from hashlib import blake2b
 from math import prod
 from typing import Any
 
-import numpy as np
-
-from hpctrain.arrays.library import host_buffer
-from hpctrain.collectives.all_gather import all_gather
+from hpctrain.arrays.library import namespace_of
+from hpctrain.arrays.portable import empty, zeros
 from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.blocks import blocks, merged
-from hpctrain.parallel.trainable import Bucket
+from hpctrain.parallel.data.route import Route
+from hpctrain.parallel.trainable import Bucket, Places
 
 BLOCK = 4096
 """Number of elements of a block that is hashed."""
@@ -57,13 +56,13 @@ def num_elements(pieces: Pieces) -> int:
     return sum(piece.stop - piece.start for piece in pieces)
 
 
-def joined(buffer: np.ndarray, pieces: Pieces) -> np.ndarray:
+def joined(buffer: Any, pieces: Pieces) -> Any:
     """These pieces of a 1-D buffer, concatenated: a view if there is one piece, otherwise a copy."""
     found = [buffer[piece] for piece in pieces] or [buffer[:0]]
-    return np.concatenate(found) if len(found) > 1 else found[0]
+    return namespace_of(buffer).concatenate(found) if len(found) > 1 else found[0]
 
 
-def scatter(values: np.ndarray, buffer: np.ndarray, pieces: Pieces) -> None:
+def scatter(values: Any, buffer: Any, pieces: Pieces) -> None:
     """Write into these pieces of a 1-D buffer what `joined` gave."""
     start = 0
     for piece in pieces:
@@ -80,6 +79,16 @@ def within(pieces: Pieces, start: int, stop: int) -> list[tuple[int, slice]]:
         if first < last:
             found.append((offset + first - piece.start, slice(first, last)))
         offset += piece.stop - piece.start
+    return found
+
+
+def _in_runs(pieces: Pieces, runs: Pieces) -> Pieces:
+    """The positions in a buffer of these pieces of `joined(buffer, runs)`."""
+    found, start = [], 0
+    for run in runs:
+        shift, stop = run.start - start, start + run.stop - run.start
+        found += [slice(piece.start + shift, piece.stop + shift) for _, piece in within(pieces, start, stop)]
+        start = stop
     return found
 
 
@@ -118,13 +127,18 @@ class Servers:
             return cls(tuple(range(size - number, size)), tuple(range(size - number)), settings.keys)
         return cls(tuple(index * size // number for index in range(number)), tuple(range(size)), settings.keys)
 
-    def parts(self, bucket: int, length: int) -> list[Pieces]:
-        """The part of each server in a bucket with this number of elements."""
-        return CUTS[self.keys](length, len(self.ranks), bucket)
+    def parts(self, bucket: int, length: int, places: Places = ()) -> list[Pieces]:
+        """The part of each server in a bucket with this number of elements.
 
-    def part_of(self, rank: int, bucket: int, length: int) -> Pieces:
+        Padding between `places` belongs to none, so that a server has the same weights on any device.
+        """
+        runs = merged(slice(start, start + prod(shape)) for start, shape in places) if places else [slice(0, length)]
+        parts = CUTS[self.keys](num_elements(runs), len(self.ranks), bucket)
+        return parts if num_elements(runs) == length else [_in_runs(pieces, runs) for pieces in parts]
+
+    def part_of(self, rank: int, bucket: int, length: int, places: Places = ()) -> Pieces:
         """The part of one rank; empty if it is not a server."""
-        return self.parts(bucket, length)[self.ranks.index(rank)] if rank in self.ranks else []
+        return self.parts(bucket, length, places)[self.ranks.index(rank)] if rank in self.ranks else []
 
     @property
     def words(self) -> str:
@@ -133,13 +147,13 @@ class Servers:
         return f"{len(self.ranks)} {kind}server{'s' * (len(self.ranks) != 1)}"
 
 
-def gather_parts(group: Group, servers: Servers, bucket: int, array: Any) -> None:
+def gather_parts(group: Group, route: Route, servers: Servers, bucket: int, array: Any, places: Places = ()) -> None:
     """Copy the part of each server into `array` on all ranks. All ranks."""
-    with group.traffic.timed(), host_buffer(array) as buffer:
+    with group.traffic.timed(), route.buffer(array, places) as buffer:
         parts = dict(zip(servers.ranks, servers.parts(bucket, len(buffer)), strict=True))
         pieces = [parts.get(rank, []) for rank in range(group.size)]
-        values = [np.ascontiguousarray(joined(buffer, its)) for its in pieces]
-        all_gather(group.comm, values)
+        values = [joined(buffer, its) for its in pieces]
+        route.all_gather(values)
         for rank, its in enumerate(pieces):
             if rank != group.rank:
                 scatter(values[rank], buffer, its)
@@ -163,8 +177,8 @@ class ShardParameter:
     first: int
     start: int
     elements: Sequence[slice]
-    value: np.ndarray
-    gradient: np.ndarray
+    value: Any
+    gradient: Any
 
 
 class ServerShard:
@@ -172,16 +186,18 @@ class ServerShard:
 
     Attributes:
         pieces: of each bucket.
-        weights, gradients: of each bucket, 1-D arrays of the same length.
+        weights, gradients: of each bucket, buffers of the route with the same length.
     """
 
-    def __init__(self, buckets: Sequence[Bucket], pieces: Sequence[Pieces]) -> None:
-        self.pieces = pieces
-        self.weights: list[np.ndarray] = []
-        for bucket, its in zip(buckets, pieces, strict=True):
-            with host_buffer(bucket.weights) as buffer:
-                self.weights.append(np.empty(num_elements(its), buffer.dtype))
-        self.gradients = [np.zeros_like(weights) for weights in self.weights]
+    def __init__(self, buckets: Sequence[Bucket], servers: Servers, route: Route) -> None:
+        """That of this rank; empty if it is not a server."""
+        self._route = route
+        self.pieces: list[Pieces] = []
+        self.weights: list[Any] = []
+        for number, bucket in enumerate(buckets):
+            self.pieces.append(servers.part_of(route.comm.rank, number, len(bucket.weights), bucket.places))
+            self.weights.append(empty(route.read(bucket.weights[:0]), num_elements(self.pieces[-1])))
+        self.gradients = [zeros(weights, len(weights)) for weights in self.weights]
 
     def parameters(self, buckets: Sequence[Bucket]) -> Iterator[ShardParameter]:
         """The parameters of which the server has some elements."""
@@ -196,19 +212,17 @@ class ServerShard:
     def copy_weights_from(self, buckets: Sequence[Bucket]) -> None:
         """Copy the weights of the model."""
         for number, pieces in self._numbered():
-            with host_buffer(buckets[number].weights) as buffer:
-                self.weights[number][...] = joined(buffer, pieces)
+            self.weights[number][...] = joined(self._route.read(buckets[number].weights), pieces)
 
     def copy_gradients_from(self, buckets: Sequence[Bucket]) -> None:
         """Copy the gradients from the gradient buffers."""
         for number, pieces in self._numbered():
-            with host_buffer(buckets[number].gradient_buffer) as buffer:
-                self.gradients[number][...] = joined(buffer, pieces)
+            self.gradients[number][...] = joined(self._route.read(buckets[number].gradient_buffer), pieces)
 
     def copy_weights_to(self, buckets: Sequence[Bucket]) -> None:
         """Copy the weights to the model."""
         for number, pieces in self._numbered():
-            with host_buffer(buckets[number].weights) as buffer:
+            with self._route.buffer(buckets[number].weights) as buffer:
                 scatter(self.weights[number], buffer, pieces)
 
     def _numbered(self) -> Iterator[tuple[int, Pieces]]:

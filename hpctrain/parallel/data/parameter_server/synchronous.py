@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.portable import empty, zeros
+from hpctrain.collectives.device.transport import Message
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Request, wait_for
 from hpctrain.comm.operation import Op
@@ -33,6 +34,7 @@ from hpctrain.parallel.data.parameter_server.shards import (
     scatter,
 )
 from hpctrain.parallel.data.parameter_server.worker import PushCodec
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.data.weight_sync.replicated import OneModel
 from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights
 from hpctrain.parallel.state import Segment, StateSource
@@ -42,9 +44,10 @@ from hpctrain.parallel.trainable import NUM_AGREEMENT_NOTES, Bucket, Notes, Plac
 class GradientsToServers(PushCodec, PrivateGradientBuffers):
     """Implements `GradientSync`: after `finish`, each server has the mean of its part, in its own gradient buffers."""
 
-    def __init__(self, group: Group, servers: Servers, settings: Parallel, seed: int) -> None:
+    def __init__(self, group: Group, route: Route, servers: Servers, settings: Parallel, seed: int) -> None:
         PushCodec.__init__(self, settings, seed)
         PrivateGradientBuffers.__init__(self, group)
+        self._route = route
         self._servers = servers
         self.description = f"parameter_server (synchronous, {servers.words})"
 
@@ -54,38 +57,57 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
             notes[:-NUM_AGREEMENT_NOTES] = 0
         self._group.all_reduce(notes, Op.SUM)
         for number, (gradient_buffer, places) in enumerate(zip(self._gradient_buffers, self._places, strict=True)):
-            with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
+            with self._group.traffic.timed(), self._route.buffer(gradient_buffer) as buffer:
                 self._average(number, buffer, places)
 
-    def _average(self, number: int, buffer: np.ndarray, places: Places) -> None:
+    def _average(self, number: int, buffer: Any, places: Places) -> None:
         """Send the part of each other server; if this rank is a server, add the received parts in rank order."""
-        comm, workers = self._group.comm, self._servers.workers
-        own, departures = np.empty(0, np.uint8), []
-        parts = [*enumerate(self._servers.parts(number, len(buffer)))]
-        for index, pieces in parts if comm.rank in workers else []:
-            if pieces:
-                payload = self.pack(number, index, joined(buffer, pieces), pieces, places)
-                if self._servers.ranks[index] == comm.rank:
-                    own = payload
-                else:
-                    departures.append(comm.isend(payload, self._servers.ranks[index]))
-        for index, pieces in parts:
-            if pieces and self._servers.ranks[index] == comm.rank:
-                total = np.zeros(num_elements(pieces), buffer.dtype)
-                reader = self.reader(number, index, total, pieces, places)
-                for payload in self._payloads(own, reader.payload_bytes(total.size, total.itemsize)):
-                    reader.add(payload, total)
-                total /= len(workers)
-                scatter(total, buffer, pieces)
+        rank, servers = self._group.rank, self._servers
+        parts = servers.parts(number, len(buffer), places)
+        outgoing: dict[int, Any] = {}
+        departures: list[Request] = []
+        for index, (server, pieces) in enumerate(zip(servers.ranks, parts, strict=True)):
+            if pieces and rank in servers.workers:
+                outgoing[server] = self.pack(number, index, joined(buffer, pieces), pieces, places)
+                if server != rank and not self._route.transport:
+                    departures += self._route.exchange([(outgoing[server], server)])
+        sends = [(payload, server) for server, payload in outgoing.items()]
+        if self._route.transport and self._settings.compression != "none" and self._settings.dedicated_servers:
+            self.last_step = int(self._group.broadcast(np.array([self.last_step]), servers.workers[0])[0])
+        if rank in servers.ranks and (pieces := parts[servers.ranks.index(rank)]):
+            total = zeros(buffer, num_elements(pieces))
+            reader = self.reader(number, servers.ranks.index(rank), total, pieces, places)
+            reader.last_step = self.last_step
+            num_bytes = reader.payload_bytes(len(total), total.itemsize)
+            spare = [empty(buffer, num_bytes, "uint8") for _ in servers.ranks]
+            arriving = (
+                self._in_rounds(sends, spare) if self._route.transport else self._payloads(outgoing.get(rank), spare)
+            )
+            for payload in arriving:
+                reader.add(payload, total)
+            total /= len(servers.workers)
+            scatter(total, buffer, pieces)
+        elif self._route.transport:
+            departures = self._route.exchange(sends)
         wait_for(departures)
 
-    def _payloads(self, own: np.ndarray, num_bytes: int) -> Iterator[np.ndarray]:
+    def _in_rounds(self, sends: Sequence[Message], spare: Sequence[Any]) -> Iterator[Any]:
+        """`_payloads` for a transport, on which messages that cross must be started together.
+
+        In each round the same workers send to all servers, so no two ranks wait for each other.
+        """
+        for first in range(0, len(self._servers.workers), len(spare)):
+            senders = self._servers.workers[first : first + len(spare)]
+            receives = [*zip(spare, senders, strict=False)]
+            wait_for(self._route.exchange(sends if self._group.rank in senders else (), receives))
+            yield from spare[: len(senders)]
+
+    def _payloads(self, own: Any, spare: Sequence[Any]) -> Iterator[Any]:
         """Those of all workers, in rank order; `own` is that of this rank. Each is overwritten later.
 
         As many arrive at a time as there are servers: one at a time, all servers would wait for the same worker.
         """
-        comm, workers, num_spare = self._group.comm, self._servers.workers, len(self._servers.ranks)
-        spare = np.empty((num_spare, num_bytes), np.uint8)
+        comm, workers, num_spare = self._group.comm, self._servers.workers, len(spare)
 
         def start(place: int) -> Request:
             worker = workers[place]
@@ -102,7 +124,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         """All ranks gather the means, because the training loop may read them on any rank."""
         self.finish(notes)
         for number, gradient_buffer in enumerate(self._gradient_buffers):
-            gather_parts(self._group, self._servers, number, gradient_buffer)
+            gather_parts(self._group, self._route, self._servers, number, gradient_buffer, self._places[number])
 
     def reduced_gradients(self, gradients: Sequence[Any]) -> Sequence[Any]:
         """The part of this server, in its gradient buffers."""
@@ -110,7 +132,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         return [
             gradient_buffer[piece]
             for number, gradient_buffer in enumerate(self._gradient_buffers)
-            for piece in self._servers.part_of(rank, number, len(gradient_buffer))
+            for piece in self._servers.part_of(rank, number, len(gradient_buffer), self._places[number])
         ]
 
     def add_owners(self, number: float) -> float:
@@ -123,17 +145,17 @@ class WeightsFromServers(PrivateWeights, OneModel):
 
     has_optimizer_state = True
 
-    def __init__(self, group: Group, servers: Servers, optimizer: Any) -> None:
+    def __init__(self, group: Group, route: Route, servers: Servers, optimizer: Any) -> None:
         """`optimizer` is that of the job: servers use its class, options and learning rates."""
         self._group = group
+        self._route = route
         self._servers = servers
         self._of_job = optimizer
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Each server creates its optimizer; that of other ranks is empty."""
         super().attach(buckets)
-        pieces = [self._servers.part_of(self._group.rank, *numbered) for numbered in _numbered(buckets)]
-        self._shard = ServerShard(buckets, pieces)
+        self._shard = ServerShard(buckets, self._servers, self._route)
         self._optimizer = shard_optimizer(self._of_job, buckets, self._shard)
 
     def before_step(self) -> None:
@@ -147,7 +169,7 @@ class WeightsFromServers(PrivateWeights, OneModel):
         self._optimizer.step(self._optimizer.rates_and_marks().tolist())
         self._shard.copy_weights_to(self._buckets)
         for number, bucket in enumerate(self._buckets):
-            gather_parts(self._group, self._servers, number, bucket.weights)
+            gather_parts(self._group, self._route, self._servers, number, bucket.weights, bucket.places)
 
     def optimizer_state(self) -> Iterable[Segment]:
         """The state on the servers."""
@@ -156,8 +178,3 @@ class WeightsFromServers(PrivateWeights, OneModel):
     def load_optimizer_state(self, source: StateSource) -> None:
         """Loads it into the servers."""
         self._optimizer.load(source)
-
-
-def _numbered(buckets: Sequence[Bucket]) -> list[tuple[int, int]]:
-    """Number and length of each bucket."""
-    return [(number, len(bucket.weights)) for number, bucket in enumerate(buckets)]

@@ -14,6 +14,18 @@ Protocol of asynchronous workers:
 The clock of a worker is the number of steps that it has made since ranks synchronised; the version is that of its
 weights. Buckets of which a server holds nothing are left out. Messages of one kind arrive in the order in which they
 were sent.
+
+With a transport, payloads and weights go from device to device, and all else over MPI:
+
+    PUSH, rates and marks, last step     ->
+                                         <-     version (ANSWER); then both queue the transfer of the payloads
+    PULL                                 ->
+                                         <-     version (ANSWER), as soon as the bound allows
+    FETCH, if that version is newer      ->
+                                         <-     version (ANSWER); then both queue the transfer of the weights
+
+A worker asks for one transfer at a time. So every rank queues its transfers in the order in time of their answers, and
+no ranks can wait for each other in a circle.
 """
 
 from __future__ import annotations
@@ -21,16 +33,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from math import prod
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.library import host_buffer, on_host
+from hpctrain.arrays.portable import empty, reinterpret
 from hpctrain.comm.backoff import Backoff
-from hpctrain.comm.communicator import Communicator, Request
+from hpctrain.comm.communicator import Request, wait_for
 from hpctrain.compress.compressor import Compressor
+from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.averaging import CompressionErrors, compressor_of
 from hpctrain.parallel.data.parameter_server.shards import Pieces, Servers, joined, num_elements, scatter, within
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Bucket, Places
 
 _LONGEST_SLEEP = 5e-4  # seconds after which an answer is noticed at the latest
@@ -43,6 +58,7 @@ class RequestKind(IntEnum):
     PULL = 1
     SKIP = 2
     LEAVE = 3
+    FETCH = 4
 
 
 class Header(NamedTuple):
@@ -71,18 +87,31 @@ class PushCodec(CompressionErrors):
 
     Each part is compressed separately, with its own error. The complete rows of a matrix in a part are treated as a
     matrix.
+
+    Attributes:
+        last_step: that of the `Compressor` of the last payload.
     """
 
-    def pack(self, bucket: int, server: int, part: np.ndarray, pieces: Pieces, places: Places) -> np.ndarray:
+    def __init__(self, settings: Parallel, seed: int) -> None:
+        super().__init__(settings, seed)
+        self.last_step = 0
+        self._readers: dict[int, Compressor] = {}
+
+    def pack(self, bucket: int, server: int, part: Any, pieces: Pieces, places: Places) -> Any:
         """The payload of a 1-D `part`, 1-D uint8, for the `server`-th server. It may be a view of `part`."""
         if self._settings.compression == "none":
-            return np.ascontiguousarray(part).view(np.uint8)
-        return self.feedback(self._number(bucket, server), part, list(rows_in(places, pieces))).encode(part)
+            return reinterpret(part, "uint8")
+        feedback = self.feedback(self._number(bucket, server), part, list(rows_in(places, pieces)))
+        payload = feedback.encode(part)
+        self.last_step = feedback.compressor.last_step
+        return payload
 
-    def reader(self, bucket: int, server: int, part: np.ndarray, pieces: Pieces, places: Places) -> Compressor:
+    def reader(self, bucket: int, server: int, part: Any, pieces: Pieces, places: Places) -> Compressor:
         """A function that adds such payloads to 1-D arrays with length and dtype of `part`."""
-        rows = list(rows_in(places, pieces))
-        return compressor_of(self._settings, self._seed, self._number(bucket, server), part.dtype, rows)
+        number = self._number(bucket, server)
+        if number not in self._readers:
+            self._readers[number] = compressor_of(self._settings, self._seed, number, part, [*rows_in(places, pieces)])
+        return self._readers[number]
 
     def _number(self, bucket: int, server: int) -> int:
         return bucket * self._settings.num_servers + server
@@ -104,13 +133,14 @@ def rows_in(places: Places, pieces: Pieces) -> Iterator[tuple[int, tuple[int, in
 class Worker:
     """A rank that computes. Its gradient buffers and weights are private, of any library."""
 
-    def __init__(self, comm: Communicator, servers: Servers, pushes: PushCodec, buckets: Sequence[Bucket]) -> None:
-        """`comm` is used only for these messages."""
-        self._comm = comm
+    def __init__(self, route: Route, servers: Servers, pushes: PushCodec, buckets: Sequence[Bucket]) -> None:
+        """`route.comm` is used only for these messages. With a transport, the device compresses."""
+        self._route = route
+        self._comm = route.comm
         self._servers = servers.ranks
         self._pushes = pushes
         self._buckets = buckets
-        parts = [servers.parts(number, len(bucket.weights)) for number, bucket in enumerate(buckets)]
+        parts = [servers.parts(number, len(bucket.weights), bucket.places) for number, bucket in enumerate(buckets)]
         # pieces of each server and bucket
         self._pieces: list[list[Pieces]] = [list(its) for its in zip(*parts, strict=True)]
         self._departures: list[Request] = []
@@ -127,14 +157,16 @@ class Worker:
         for index, server in enumerate(self._servers):
             self._ask(index, RequestKind.PUSH)
             self._send(rates_and_marks, server, Tag.PAYLOAD)
+        for index, payload in self._payloads():
+            self._send(on_host(payload), self._servers[index], Tag.PAYLOAD)
+
+    def _payloads(self) -> Iterator[tuple[int, Any]]:
+        """Those of each bucket, with the index of their server."""
         for number, bucket in enumerate(self._buckets):
-            with host_buffer(bucket.gradient_buffer) as buffer:
-                for index, server in enumerate(self._servers):
-                    pieces = self._pieces[index][number]
-                    if pieces:
-                        part = joined(buffer, pieces)
-                        payload = self._pushes.pack(number, index, part, pieces, bucket.places)
-                        self._send(payload, server, Tag.PAYLOAD)
+            buffer = self._route.read(bucket.gradient_buffer)
+            for index, parts in enumerate(self._pieces):
+                if pieces := parts[number]:
+                    yield index, self._pushes.pack(number, index, joined(buffer, pieces), pieces, bucket.places)
 
     def pull(self, meanwhile: Callable[[], None]) -> None:
         """Get the weights of the servers as soon as the bound allows; `meanwhile` is called regularly."""
@@ -145,13 +177,17 @@ class Worker:
             arrivals.append(self._comm.irecv(answers[index], server, Tag.ANSWER))
         self._wait(arrivals, meanwhile)
         renewed = [index for index, answer in enumerate(answers) if answer[0] != self._versions[index]]
-        for number, bucket in enumerate(self._buckets):
-            if renewed:
-                with host_buffer(bucket.weights) as buffer:
-                    self._take(number, buffer, renewed, meanwhile)
         self._versions = [int(answer[0]) for answer in answers]
+        if renewed:
+            self._renew(renewed, meanwhile)
         self._wait(self._departures, meanwhile)
         self._departures.clear()
+
+    def _renew(self, servers: Sequence[int], meanwhile: Callable[[], None]) -> None:
+        """Receive the weights of the servers with these indices."""
+        for number, bucket in enumerate(self._buckets):
+            with host_buffer(bucket.weights) as buffer:
+                self._take(number, buffer, servers, meanwhile)
 
     def _take(self, number: int, buffer: np.ndarray, servers: Sequence[int], meanwhile: Callable[[], None]) -> None:
         parts = [(index, self._pieces[index][number]) for index in servers if self._pieces[index][number]]
@@ -190,3 +226,33 @@ class Worker:
                 backoff.pause()
                 meanwhile()
             transfer.wait()
+
+
+class DeviceWorker(Worker):
+    """A worker whose payloads and weights go by the transport of its route."""
+
+    def push(self, rates_and_marks: np.ndarray) -> None:
+        """The device must have completed the gradients: a server's stream would wait for them, and so all workers."""
+        self._clock += 1
+        payloads = [*self._payloads()]
+        for index, server in enumerate(self._servers):
+            self._ask(index, RequestKind.PUSH)
+            self._send(np.append(rates_and_marks, self._pushes.last_step), server, Tag.PAYLOAD)
+            self._await_turn(server)
+            wait_for(self._route.exchange([(payload, server) for place, payload in payloads if place == index]))
+
+    def _renew(self, servers: Sequence[int], meanwhile: Callable[[], None]) -> None:
+        for index in servers:
+            server, parts = self._servers[index], [*zip(self._buckets, self._pieces[index], strict=True)]
+            values = [empty(self._route.read(bucket.weights[:0]), num_elements(pieces)) for bucket, pieces in parts]
+            self._ask(index, RequestKind.FETCH)
+            self._versions[index] = self._await_turn(server)
+            wait_for(self._route.exchange(receives=[(array, server) for array in values]))
+            for array, (bucket, pieces) in zip(values, parts, strict=True):
+                scatter(array, bucket.weights, pieces)
+
+    def _await_turn(self, server: int) -> int:
+        """The version in its answer. This rank joins no meeting meanwhile: the server may be inside the transfer."""
+        version = np.empty(1, np.int64)
+        self._comm.recv(version, server, Tag.ANSWER)
+        return int(version[0])

@@ -141,8 +141,7 @@ class HogwildWeights(StaleWeights):
             self._staleness.add(self._shared.window.count_update() - self._version)
             for number, bucket in enumerate(self._buckets):
                 change = self._copied[number]
-                with host_buffer(bucket.weights) as buffer:
-                    np.subtract(buffer, change, out=change)
+                np.subtract(on_host(bucket.weights), change, out=change)
                 self._shared.add(number, change)
             self._copy()
 

@@ -23,11 +23,11 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of, on_host
+from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import Request, Steps, run
-from hpctrain.comm.solo import CompletedRequest
+from hpctrain.comm.communicator import Steps, run
 from hpctrain.parallel.data.averaging import Mean
+from hpctrain.parallel.data.route import OverlappedRoute, restore, stored
 from hpctrain.parallel.data.weight_sync.replicated import Replicas
 from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule, cut_fragments
 from hpctrain.parallel.memory import private
@@ -178,7 +178,7 @@ class LocalSteps(Replicas):
         """Anchors and their velocities, the time of the next average, and compression errors."""
         if not self._is_anchored:
             return {}
-        arrays = {name: on_host(array) for name, array in self._arrays().items()}
+        arrays = {name: stored(array, places) for name, (array, places) in self._arrays().items()}
         return {**arrays, **{f"mean/{name}": array for name, array in self._mean.state().items()}}
 
     def load_state(self, state: StateArrays) -> None:
@@ -191,19 +191,21 @@ class LocalSteps(Replicas):
         of_mean = {name: array for name, array in state.items() if name.startswith("mean/")}
         found = {name: array for name, array in state.items() if name not in of_mean}
         arrays = self._arrays()
-        buffers = {name: on_host(array) for name, array in arrays.items()}
+        buffers = {name: stored(array, places) for name, (array, places) in arrays.items()}
         load_arrays(buffers, found, "local steps", "parallel.fragments, parallel.overlap and comm.bucket_bytes")
-        for name, array in arrays.items():
-            library_of(array).from_host(buffers[name], array)
+        for name, (array, places) in arrays.items():
+            restore(found[name], array, places)
         self._mean.load_state({name.removeprefix("mean/"): array for name, array in of_mean.items()})
         self._is_anchored = True
 
-    def _arrays(self) -> dict[str, Any]:
-        """Arrays that later steps depend on, of any library."""
+    def _arrays(self) -> dict[str, tuple[Any, Places]]:
+        """Arrays that later steps depend on, of any library, each with the places of its parameters."""
         arrays = {
-            f"{name}/{piece.number}": array for piece in self._pieces for name, array in piece.anchor.arrays().items()
+            f"{name}/{piece.number}": (array, piece.places)
+            for piece in self._pieces
+            for name, array in piece.anchor.arrays().items()
         }
-        return {"schedule": self._schedule.counts, **arrays}
+        return {"schedule": (self._schedule.counts, ()), **arrays}
 
 
 class ElasticSteps(LocalSteps):
@@ -233,12 +235,12 @@ class PendingAverage:
     Attributes:
         piece: the fragment that is averaged.
         own: this rank's outer gradient.
-        mean: a copy of it in host memory, which becomes the mean.
+        mean: a copy of it as a buffer of the route, which becomes the mean.
     """
 
     piece: AveragedPiece
     own: Any
-    mean: np.ndarray
+    mean: Any
 
 
 class OverlappedSteps(LocalSteps):
@@ -256,21 +258,28 @@ class OverlappedSteps(LocalSteps):
     and y instead.
     """
 
-    def __init__(self, group: Group, schedule: SyncSchedule, mean: Mean, make_anchor: Callable[[Any], Anchor]) -> None:
-        """Like `LocalSteps`, with a `mean` whose steps can run in the background."""
+    def __init__(
+        self,
+        group: Group,
+        schedule: SyncSchedule,
+        mean: Mean,
+        make_anchor: Callable[[Any], Anchor],
+        route: OverlappedRoute,
+    ) -> None:
+        """Like `LocalSteps`, with a `mean` that sends by this route."""
         super().__init__(group, schedule, mean, make_anchor)
         self._pending: list[PendingAverage] = []
-        self._request: Request = CompletedRequest()
+        self._route = route
 
     def after_step(self) -> None:
         """Apply the average started after the last step, and start the next one that is due."""
-        self._request.wait()
+        self._route.wait()
         for pending in self._pending:
             _apply(pending)
         self._pending = []
         super().after_step()
         if self._pending:
-            self._request = self._group.run_in_background("average of weights", self._exchange())
+            self._route.start("average of weights", self._exchange())
 
     def start_again(self) -> None:
         """Also drops the average of the old weights."""
@@ -279,7 +288,7 @@ class OverlappedSteps(LocalSteps):
 
     def _average(self, piece: AveragedPiece) -> None:
         own = piece.anchor.gradient(piece.weights)
-        self._pending.append(PendingAverage(piece, own, library_of(own).to_host(own)))
+        self._pending.append(PendingAverage(piece, own, self._route.copy(own)))
 
     def _exchange(self) -> Steps[None]:
         """Runs while nothing else is sent."""
@@ -289,16 +298,18 @@ class OverlappedSteps(LocalSteps):
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """The plain mean; an average in progress is applied later."""
-        self._request.wait()
+        self._route.wait()
         with super().consensus():
             yield
 
     def state(self) -> StateArrays:
         """Also includes a completed average, which is applied after the next step."""
-        self._request.wait()
-        own = {f"own/{pending.piece.number}": on_host(pending.own) for pending in self._pending}
-        means = {f"mean_of_own/{pending.piece.number}": pending.mean for pending in self._pending}
-        return {**super().state(), **own, **means}
+        self._route.wait()
+        state = super().state()
+        for pending in self._pending:
+            state[f"own/{pending.piece.number}"] = stored(pending.own, pending.piece.places)
+            state[f"mean_of_own/{pending.piece.number}"] = stored(pending.mean, pending.piece.places)
+        return state
 
     def load_state(self, state: StateArrays) -> None:
         """The average that was in progress is complete."""
@@ -306,9 +317,11 @@ class OverlappedSteps(LocalSteps):
         super().load_state({name: array for name, array in state.items() if name not in averages})
         for piece in self._pieces:
             if f"own/{piece.number}" in averages:
-                own = library_of(piece.weights).empty(piece.weights, len(piece.weights))
-                library_of(own).from_host(averages[f"own/{piece.number}"], own)
-                self._pending.append(PendingAverage(piece, own, np.array(averages[f"mean_of_own/{piece.number}"])))
+                own = private(piece.weights, len(piece.weights))
+                mean = self._route.copy(own)
+                restore(averages[f"own/{piece.number}"], own, piece.places)
+                restore(averages[f"mean_of_own/{piece.number}"], mean, piece.places)
+                self._pending.append(PendingAverage(piece, own, mean))
 
 
 def _apply(pending: PendingAverage) -> None:
@@ -316,6 +329,9 @@ def _apply(pending: PendingAverage) -> None:
     weights, anchor, own = pending.piece.weights, pending.piece.anchor, pending.own
     own -= anchor.values
     weights += own
-    library_of(own).from_host(pending.mean, own)
+    if isinstance(pending.mean, np.ndarray):
+        library_of(own).from_host(pending.mean, own)
+    else:
+        own[...] = pending.mean
     anchor.descend(own)
     weights += anchor.values

@@ -10,11 +10,14 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from math import prod
 from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer
+from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.arrays.library import library_of, namespace_of, on_host
+from hpctrain.arrays.portable import on_device_of
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.weight_sync.weight_sync import PrivateWeights, StatelessWeightSync
 from hpctrain.parallel.state import StateArrays
@@ -73,24 +76,44 @@ class SampledWeights:
         """`advice`: what to do instead, for error messages."""
         self._buckets = buckets
         self._advice = advice
-        self._noted: list[list[np.ndarray]] = []
+        self._positions = [on_device_of(_plain(bucket), _positions(bucket)) for bucket in buckets]
+        self._noted: list[Any] = []
 
     def note(self) -> None:
         """Save the current weights as the expected ones."""
-        self._noted = [self._read(bucket) for bucket in self._buckets]
+        self._noted = self._read()
 
     def check(self) -> None:
-        """Raise ModelError if a weight was changed since then."""
-        for bucket, noted in zip(self._buckets, self._noted, strict=False):  # nothing is saved before the first step
-            for name, before, now in zip(bucket.names, noted, self._read(bucket), strict=True):
-                largest = float(np.max(np.abs(before), initial=0.0))
-                if not np.allclose(now, before, rtol=0, atol=_TOLERANCE * largest, equal_nan=True):
-                    raise ModelError(f'the weights "{name}" were changed in place between steps: {self._advice}')
+        """Raise ModelError if a weight was changed since then. The host waits once for a GPU."""
+        kept = [*map(_are_kept, self._noted, self._read())]  # nothing is saved before the first step
+        for bucket, flags, is_kept in zip(
+            self._buckets, kept, read_scalars(flags.all() for flags in kept), strict=False
+        ):
+            if not is_kept:
+                names = [name for name, (_, shape) in zip(bucket.names, bucket.places, strict=True) if prod(shape)]
+                name = names[on_host(flags).argmin()]
+                raise ModelError(f'the weights "{name}" were changed in place between steps: {self._advice}')
 
-    def _read(self, bucket: Bucket) -> list[np.ndarray]:
-        with host_buffer(bucket.weights) as buffer:
-            sizes = [int(np.prod(shape)) for _, shape in bucket.places]
-            return [
-                buffer[start : start + size : max(1, size // _NUM_ELEMENTS)].copy()
-                for (start, _), size in zip(bucket.places, sizes, strict=True)
-            ]
+    def _read(self) -> list[Any]:
+        return [_plain(bucket)[positions] for bucket, positions in zip(self._buckets, self._positions, strict=True)]
+
+
+def _plain(bucket: Bucket) -> Any:
+    """The weights; as a NumPy array if that needs no copy."""
+    view = library_of(bucket.weights).view(bucket.weights)
+    return bucket.weights if view is None else view
+
+
+def _positions(bucket: Bucket) -> np.ndarray:
+    """A row for each parameter that has elements; some are repeated to fill it."""
+    width, sizes = 2 * _NUM_ELEMENTS, [(start, prod(shape)) for start, shape in bucket.places if prod(shape)]
+    rows = [np.resize(np.arange(start, start + size, max(1, size // _NUM_ELEMENTS)), width) for start, size in sizes]
+    return np.array(rows, np.int64).reshape(-1, width)
+
+
+def _are_kept(before: Any, now: Any) -> Any:
+    """For each row, whether it is the same up to rounding."""
+    xp = namespace_of(now)
+    with np.errstate(invalid="ignore"):
+        is_close = abs(now - before) <= _TOLERANCE * xp.amax(abs(before), axis=1)[:, None]
+    return (is_close | (now == before) | (xp.isnan(now) & xp.isnan(before))).all(axis=1)

@@ -1,0 +1,135 @@
+"""`Route`: where a strategy computes and how it sends, on the device by a transport, or in host memory over MPI.
+
+Strategies work on *buffers*: 1-D, contiguous, float32 at least. With a transport they are arrays of the model's library
+on its device, otherwise NumPy arrays. Checkpoints get NumPy arrays without padding, which fit either route.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import numpy as np
+
+from hpctrain.arrays.library import device_arrays_of, host_buffer, library_of, on_host
+from hpctrain.arrays.packing import Packing
+from hpctrain.arrays.portable import copy_of, empty
+from hpctrain.arrays.side_stream import SideStream
+from hpctrain.collectives.all_gather import all_gather
+from hpctrain.collectives.device.transport import DeviceTransport, Message
+from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import Communicator, Request, Steps, run
+from hpctrain.comm.solo import CompletedRequest
+from hpctrain.parallel.state import StateArrays, load_arrays
+from hpctrain.parallel.trainable import Places
+
+
+class Route:
+    """Messages follow the rules of `DeviceTransport`, which are stricter than those of MPI."""
+
+    def __init__(self, comm: Communicator, transport: DeviceTransport | None = None) -> None:
+        self.comm = comm
+        self.transport = transport
+
+    def read(self, array: Any, places: Places = ()) -> Any:
+        """A 1-D array as a buffer, which may share its memory; with `places`, without the padding between these."""
+        return Packing(places).pack(device_arrays_of(array).flat(array) if self.transport else on_host(array))
+
+    def copy(self, array: Any, places: Places = ()) -> Any:
+        """The same as `read`, in memory of its own."""
+        if self.transport:
+            return copy_of(self.read(array, places))
+        return Packing(places).pack(library_of(array).to_host(array))
+
+    @contextmanager
+    def buffer(self, array: Any, places: Places = ()) -> Iterator[Any]:
+        """The same as `read`, and changes are in `array` at the end of the context."""
+        packing = Packing(places)
+        with _device_buffer(array) if self.transport else host_buffer(array) as padded:
+            packed = packing.pack(padded)
+            yield packed
+            packing.unpack(packed, padded)
+
+    def exchange(self, sends: Sequence[Message] = (), receives: Sequence[Message] = ()) -> list[Request]:
+        """Start to send and receive buffers or payloads."""
+        if self.transport:
+            return [self.transport.exchange(sends, receives)]
+        arrivals = [self.comm.irecv(array, peer) for array, peer in receives]
+        return arrivals + [self.comm.isend(array, peer) for array, peer in sends]
+
+    def all_gather(self, parts: Sequence[Any]) -> None:
+        """Fill `parts[q]` with rank q's own part, for every other rank q; lengths may differ. All ranks."""
+        transport = self.transport
+        if transport is None:
+            all_gather(self.comm, parts)
+        elif not all(map(len, parts)):  # padding would be most of the bytes
+            for rank, part in enumerate(parts):
+                transport.broadcast(part, rank).wait()
+        else:
+            own = parts[transport.rank]
+            padded = empty(own, (transport.size, max(map(len, parts))))
+            padded[transport.rank, : len(own)] = own
+            transport.all_gather(padded, padded[transport.rank]).wait()
+            for rank, part in enumerate(parts):
+                part[...] = padded[rank, : len(part)]
+
+
+class OverlappedRoute(Route):
+    """A route for work that runs during the next step: in the background thread, or on a second stream."""
+
+    def __init__(self, group: Group, like: Any = None) -> None:
+        """`like`: an array of the model, if it has a transport. All ranks."""
+        # On the group's own transport, each collective of the next step would queue behind this work.
+        super().__init__(group.nodes.channel(), None if like is None else group.transport(like, "overlap"))
+        self._group = group
+        self._stream = SideStream(like) if self.transport else None
+        self._task: Request = CompletedRequest()
+
+    def start(self, name: str, steps: Steps[None]) -> None:
+        """Start an algorithm. Its arrays must be kept, and not used, until `wait`."""
+        if self._stream is None:
+            self._task = self._group.run_in_background(name, steps)
+            return
+        traffic = self._group.traffic
+        timed, traffic.device_wait = traffic.device_wait, nullcontext  # the step loses no time in these waits
+        try:
+            with self._stream.fork():
+                run(steps)
+        finally:
+            traffic.device_wait = timed
+
+    def wait(self) -> None:
+        """Afterwards the results of the last algorithm may be used."""
+        self._task.wait()
+        if self._stream is not None:
+            with self._group.traffic.device_wait():
+                self._stream.join()
+
+
+@contextmanager
+def _device_buffer(array: Any) -> Iterator[Any]:
+    arrays = device_arrays_of(array)
+    with arrays.on_gpu_of(array):
+        flat = arrays.flat(array)
+        yield flat
+        arrays.write_back(flat, array)
+
+
+def stored(array: Any, places: Places = ()) -> np.ndarray:
+    """An array of any library as a checkpoint holds it; a copy only if it is on a GPU, or has padding."""
+    packed: np.ndarray = Packing(places).pack(on_host(array))
+    return packed
+
+
+def restore(values: np.ndarray, array: Any, places: Places = ()) -> None:
+    """Write into `array` what `stored` gave."""
+    with host_buffer(array) as padded:
+        Packing(places).unpack(values, padded)
+
+
+def load_onto(arrays: Mapping[str, Any], found: StateArrays, what: str, settings: str) -> None:
+    """`load_arrays` for arrays of any library."""
+    load_arrays({name: stored(array) for name, array in arrays.items()}, found, what, settings)
+    for name, array in arrays.items():
+        restore(found[name], array)
