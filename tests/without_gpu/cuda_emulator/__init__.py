@@ -3,9 +3,10 @@
 from cuda_emulator.counters import contexts, counted, counts  # loads the device, which torch looks for on import
 
 # isort: split
-from cuda_emulator import cuda_kernels, torch_cuda
+from cuda_emulator import cuda_kernels, nccl, torch_cuda
 
-__all__ = ["contexts", "counted", "counts"]
+__all__ = ["contexts", "counted", "counts", "nccl"]
 
 torch_cuda.install()
 cuda_kernels.install()
+nccl.install()

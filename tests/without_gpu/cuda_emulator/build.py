@@ -30,6 +30,11 @@ def device_library() -> Path:
     return _built(HERE / "device.cpp", sorted(HERE.glob("*.h")), ["-O1"])
 
 
+def nccl_library() -> Path:
+    """A Python module."""
+    return _built(HERE / "nccl" / "backend.cpp", [], ["-O0", "-fvisibility=hidden", "-ltorch_python"])
+
+
 def _built(source: Path, headers: list[Path], flags: list[str]) -> Path:
     torch = torch_folder()
     flags = ["-std=c++20", "-shared", "-fPIC", "-DNDEBUG", "-w", "-lc10", "-ltorch_cpu", *flags]
@@ -55,4 +60,4 @@ def _built(source: Path, headers: list[Path], flags: list[str]) -> Path:
 
 
 if __name__ == "__main__":
-    print(device_library())
+    print(device_library(), nccl_library())

@@ -103,8 +103,8 @@ void emulator_set_default_generator(GeneratorImpl* generator) {
 const char* emulator_resize(StorageImpl* storage, size_t size) {
   return error_of([&] { resize(*storage, size); });
 }
-const char* emulator_access(const TensorImpl* tensor, bool writes, const char* name) {
-  return error_of([&] { access(*tensor, writes, name); });
+const char* emulator_access(const StorageImpl* storage, size_t begin, size_t end, bool writes, const char* name) {
+  return error_of([&] { access(*storage, {begin, end, writes}, name); });
 }
 }
 

@@ -115,6 +115,7 @@ class HostViews {
       if (storage.data() == host_address(own->data())) continue;
       resize(*own, storage.nbytes());
       device_memory.copy_data(own->mutable_data(), storage.data(), storage.nbytes());
+      access(*own, {0, own->nbytes(), true}, name);
     }
     for (auto& [tensor, view] : views)
       if (tensor.sizes() != view.sizes() || tensor.strides() != view.strides())

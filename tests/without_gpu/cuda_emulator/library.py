@@ -58,7 +58,7 @@ unpin = _function("unpin", None, c_void_p)
 host_address = _function("host_address", c_void_p, c_void_p)
 set_default_generator = _function("set_default_generator", None, c_void_p)
 resize = _function("resize", c_char_p, c_void_p, c_size_t)
-access = _function("access", c_char_p, c_void_p, c_bool, c_char_p)
+access = _function("access", c_char_p, c_void_p, c_size_t, c_size_t, c_bool, c_char_p)
 
 shared = _function("shared", ctypes.POINTER(Shared))().contents
 shared.total_memory = int(os.environ.get("CUDA_EMULATOR_MEMORY", 16 << 30))

@@ -151,19 +151,12 @@ struct Guard : impl::DeviceGuardImplInterface {
     if (event) host_sees(recorded(event).clock);
     return true;
   }
-  // It is no wait if an earlier one has covered the work before the event.
   void synchronizeEvent(void* event) const override {
-    if (event && !has_finished(event)) count_wait("Event.synchronize");
+    if (event) count_wait("Event.synchronize");
     queryEvent(event);
   }
   double elapsedTime(void* start, void* end, DeviceIndex) const override {
     return std::chrono::duration<double, std::milli>(recorded(end).time - recorded(start).time).count();
-  }
-  static bool has_finished(void* event) {
-    Lock lock(mutex);
-    Clock open;
-    merge(open, recorded(event).clock);
-    return open.empty();
   }
 };
 

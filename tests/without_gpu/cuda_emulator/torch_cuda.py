@@ -35,17 +35,16 @@ class Stream(torch.Stream):
         return event
 
 
-class Event(torch.Event):
-    """torch.cuda.Event."""
+class _EventType(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, torch.Event)
+
+
+class Event(torch.Event, metaclass=_EventType):
+    """torch.cuda.Event. It creates a plain torch.Event, whose methods refuse subclasses."""
 
     def __new__(cls, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False) -> Event:
-        return super().__new__(cls, "cuda", enable_timing=enable_timing, blocking=blocking, interprocess=interprocess)
-
-    def record(self, stream: torch.Stream | None = None) -> None:
-        super().record(stream or torch.cuda.current_stream())
-
-    def wait(self, stream: torch.Stream | None = None) -> None:
-        super().wait(stream or torch.cuda.current_stream())
+        return torch.Event("cuda", enable_timing=enable_timing, blocking=blocking, interprocess=interprocess)
 
 
 def install() -> None:
@@ -87,6 +86,7 @@ def install() -> None:
     )
     vars(torch.cuda.streams).update(Stream=Stream, Event=Event)
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = bindings._cuda_isCurrentStreamCapturing
+    torch.backends.cudnn.is_acceptable = lambda tensor: False  # without the warning that cuDNN is missing
     torch.UntypedStorage.__new__ = _new_storage
     torch.UntypedStorage.resize_ = _resize_storage
 
