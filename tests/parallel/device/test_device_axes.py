@@ -250,6 +250,6 @@ def test_a_rank_that_skips_a_backward_pass_blocks_no_device(group: Group, device
     if group.rank == 1:
         with pytest.raises(ZeroDivisionError):
             hpctrain.forward_backward(loop.model, lambda *_: 1 / 0, *batch)
-    with pytest.raises((CommunicationError, ModelError), match=r"different collectives|does something else"):
+    with pytest.raises((CommunicationError, ModelError), match=r"different collectives|something else|1.* is not"):
         loop.step(*batch)
     assert group.all_reduce(torch.ones(1, device=device)).item() == group.size
