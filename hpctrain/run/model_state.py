@@ -42,7 +42,14 @@ class ModelState:
             "strategy": self.synchronizer.strategy,
             "cut": plan.parts_checksum(self.synchronizer.trained),
             "nodes": plan.nodes_of_state(),
+            **({"channels_last": permuted} if (permuted := self._permuted()) else {}),
         }
+
+    def _permuted(self) -> list[str]:
+        """Names of the parameters that do not lie in C order in their buckets, on any stage."""
+        buckets = self.synchronizer.trainable.buckets
+        own = [name for bucket in buckets for name, order in zip(bucket.names, bucket.orders, strict=True) if order]
+        return sorted(set().union(*self.synchronizer.plan.axes["pipeline"].comm.gather_objects(own)))
 
     def snapshots(self) -> Snapshots:
         """The state of this rank alone, and then its part of the common state.
@@ -95,6 +102,10 @@ class ModelState:
             return (
                 "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
             )
+        by_buckets = any("/strategy/" in name and "/strategy/precision/" not in name for name in common.arrays)
+        if by_buckets and layout.get("channels_last") != now.get("channels_last"):
+            synchronizer.state.load_full_state(common)
+            return ("continues from the model alone: the state of single ranks is of weights in another memory format",)
         plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/")
         synchronizer.state.load_full_state(own if plan.weight_sync.has_replicas else common)
         kept = [name for name in own.arrays if name.startswith("strategy/")]

@@ -1,6 +1,8 @@
+import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpctrain.arrays.packing import Packing
 from hpctrain.layout.buckets import BucketParameter, cut_buckets
 
 entries = st.lists(
@@ -50,3 +52,17 @@ def test_a_small_model_has_no_bucket_with_only_a_bias_and_no_more_than_it_asks_f
     assert [bucket[-1].stop for bucket in cut_buckets(parameters, 2**22, fewest=16)] == [*[150_800] * 6, 50_000]
     assert len(cut_buckets(parameters[1:-2], 2**22, fewest=2)) == 2
     assert len(cut_buckets([BucketParameter("empty", 0, 4, "float32"), *parameters], 2**22)) == 1
+
+
+@given(entries, st.integers(1, 500))
+def test_aligned_buckets_pack_to_those_of_the_host(parameters: list[BucketParameter], bucket_bytes: int) -> None:
+    both = cut_buckets(parameters, bucket_bytes, alignment=16), cut_buckets(parameters, bucket_bytes)
+    for aligned, packed in zip(*both, strict=True):
+        assert all(slot.start % 4 == 0 for slot in aligned)
+        padded, restored = np.zeros((2, aligned[-1].stop))
+        for there, here in zip(aligned, packed, strict=True):
+            padded[there.start : there.stop] = np.arange(here.start, here.stop)
+        packing = Packing([(slot.start, (slot.stop - slot.start,)) for slot in aligned])
+        assert packing.pack(padded).tolist() == [*range(packed[-1].stop)]
+        packing.unpack(packing.pack(padded), restored)
+        assert restored.tolist() == padded.tolist()
