@@ -492,11 +492,6 @@ class MpiCommunicator:
         return MPI.Comm.Compare(self._comm, comm) in (MPI.IDENT, MPI.CONGRUENT)
 
 
-def reduce_local(other: Any, into: Any, op: Op) -> None:
-    """MPI_Reduce_local: `into = into (op) other`, by MPI's own arithmetic, on buffers of one dtype and size."""
-    _mpi_op(op, into.dtype).Reduce_local(other, into)
-
-
 def library() -> str:
     """Name and version of the MPI library that is loaded, e.g. "Open MPI 5.0.11"."""
     name, version = MPI.get_vendor()
