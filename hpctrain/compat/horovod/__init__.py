@@ -19,7 +19,7 @@ _NAMES = {
     "process_sets": """
         ProcessSet add_process_set cross_rank cross_size global_process_set init is_homogeneous is_initialized
         local_rank local_size mpi_built mpi_enabled mpi_threads_supported nccl_built rank remove_process_set shutdown
-        size start_timeline stop_timeline""",
+        size start_timeline stop_timeline cuda_built rocm_built""",
     "torch_allreduce": """
         allreduce allreduce_ allreduce_async allreduce_async_
         grouped_allreduce grouped_allreduce_ grouped_allreduce_async grouped_allreduce_async_""",
@@ -46,7 +46,7 @@ _MODULES = {  # of `horovod.torch`, from which scripts also import
     "sync_batch_norm": ".torch_batch_norm",
 }
 _OPS = "Average", "Sum", "Adasum", "Min", "Max", "Product"
-_NOT_BUILT = "gloo_built", "gloo_enabled", "ddl_built", "ccl_built", "cuda_built", "rocm_built"
+_NOT_BUILT = "gloo_built", "gloo_enabled", "ddl_built", "ccl_built"
 
 _WRAP = (
     "write optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters()) and "

@@ -12,6 +12,8 @@ Maleki et al., "Scaling distributed training with adaptive summation", arXiv:200
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 
 from hpctrain.collectives.broadcast import broadcast_steps
@@ -23,17 +25,25 @@ def adasum_steps(comm: Communicator, array: np.ndarray) -> Steps[None]:
 
     All ranks, with 1-D arrays of floats of one length and dtype.
     """
-    distance = 1
-    while distance < comm.size and comm.rank % distance == 0:
-        if comm.rank % (2 * distance):
-            yield comm.isend(array, comm.rank - distance)
-        elif comm.rank + distance < comm.size:
+    for partner, share in partners(comm.rank, comm.size):
+        if partner < comm.rank:
+            yield comm.isend(array, partner)
+        else:
             other = np.empty_like(array)
-            yield comm.irecv(other, comm.rank + distance)
-            num_others = min(distance, comm.size - comm.rank - distance)
-            array[...] = adasum(array, other, distance / (distance + num_others))
-        distance *= 2
+            yield comm.irecv(other, partner)
+            array[...] = adasum(array, other, share)
     yield from broadcast_steps(comm, array, 0)
+
+
+def partners(rank: int, size: int) -> Iterator[tuple[int, float]]:
+    """The ranks that this one receives from, each with the `share` for `adasum`; then the lower one it sends to."""
+    distance = 1
+    while distance < size and rank % distance == 0:
+        if rank % (2 * distance):
+            yield rank - distance, 0.0
+        elif rank + distance < size:
+            yield rank + distance, distance / (distance + min(distance, size - rank - distance))
+        distance *= 2
 
 
 def adasum(first: np.ndarray, second: np.ndarray, share: float = 0.5) -> np.ndarray:

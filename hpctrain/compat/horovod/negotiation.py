@@ -9,7 +9,7 @@ when every rank has submitted it, in the order in which its name first appeared.
 it waits for a result; ranks that wait for nothing would only delay operations that cannot start without them. All of
 this is a task in the background (`comm/background.py`), and so are the operations, while `backward()` continues. If
 every rank waits for something that another rank has not submitted, nothing could ever start: then all operations fail,
-on all ranks.
+on all ranks. Operations on GPUs are queued by the task of the rounds itself (`torch_stream.py`).
 
 Sergeev and Del Balso, "Horovod: fast and easy distributed deep learning in TensorFlow", arXiv:1802.05799 (2018), where
 rank 0 coordinates all others.
@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakSet
 
 import numpy as np
@@ -36,10 +36,16 @@ from hpctrain.comm.background import BackgroundTask, Condition
 from hpctrain.comm.backoff import Backoff, work_while_waiting
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.rank_ranges import listed_by_rank
+from hpctrain.compat.horovod.device_lock import DEVICE_LOCK
 from hpctrain.compat.horovod.names import OperationNames
 from hpctrain.compat.horovod.sums import ArraySums, ScaleFactors, Summand, in_batches
 from hpctrain.compat.horovod.timeline import TIMELINE
 from hpctrain.errors import CommunicationError
+
+if TYPE_CHECKING:
+    import torch
+
+    from hpctrain.compat.horovod.torch_stream import CollectiveStream, DeviceCall
 
 T = TypeVar("T")
 
@@ -65,6 +71,7 @@ class Announcement(NamedTuple):
             part with zeros.
         scaling: of their sum.
         problem: why this rank cannot take part; empty if it can.
+        device: the type of device, if the operation is a `DeviceCall`.
     """
 
     name: str
@@ -73,6 +80,7 @@ class Announcement(NamedTuple):
     summands: Sequence[tuple[str, int]] = ()
     scaling: ScaleFactors = ScaleFactors()
     problem: str = ""
+    device: str = ""
 
 
 @dataclass(eq=False)
@@ -80,12 +88,13 @@ class Operation:
     """A collective that this rank has submitted.
 
     Either `arrays`, contiguous ones in host memory, are summed over ranks in place, or `steps` are run with a
-    communicator. `task` is set once it has started.
+    communicator, or `call` is queued on a device. `task` is set once it has started.
     """
 
     said: Announcement
     steps: Callable[[Communicator], Steps[Any]] | None = None
     arrays: Sequence[np.ndarray] = ()
+    call: DeviceCall | None = None
     task: BackgroundTask[Any] | None = field(default=None, init=False)
     submitted: float = field(default=0.0, init=False)  # by `time.perf_counter`
 
@@ -97,10 +106,14 @@ class Negotiation:
 
     Attributes:
         names: of the operations.
+        gpu_of_join: for the zeros of a rank that joins before it has submitted a tensor on a GPU; -1: the group's.
     """
 
-    def __init__(self, group: Group, ranks: Sequence[int]) -> None:
-        """`ranks`: the ranks of the group, as shown in messages."""
+    def __init__(self, group: Group, ranks: Sequence[int], number: int) -> None:
+        """`ranks`: the ranks of the group, as shown in messages. `number`: of the process set."""
+        self._number = number
+        self.gpu_of_join = -1
+        self._streams: dict[str, CollectiveStream] = {}  # by type of device
         self._group = group
         self._ranks = ranks
         self.names = OperationNames()
@@ -125,6 +138,22 @@ class Negotiation:
         """Names of the operations that this rank has submitted and others have not."""
         with self._lock:
             return list(self._own)
+
+    @property
+    def gpu(self) -> torch.device | None:
+        """The GPU that this rank has used here."""
+        return self._streams["cuda"].device if "cuda" in self._streams else None
+
+    def stream(self, kind: str, device: torch.device | None = None) -> CollectiveStream:
+        """The stream for this type of device. It stays on the first `device` that is given."""
+        if kind not in self._streams:
+            from hpctrain.compat.horovod.torch_stream import CollectiveStream
+
+            place: torch.device | str = device or kind
+            if place == "cuda":
+                place = self._group.device if self.gpu_of_join < 0 else f"cuda:{self.gpu_of_join}"
+            self._streams.setdefault(kind, CollectiveStream(self._group, place))
+        return self._streams[kind]
 
     def submit(self, operation: Operation) -> None:
         """Submit an operation, which starts when all ranks have submitted one with this name.
@@ -210,7 +239,7 @@ class Negotiation:
                 announced = [is_stuck, *(operation.said for operation in unsaid)]
                 texts = yield from self._all_gather_text(json.dumps(announced))
                 lines = [json.loads(line) for line in texts]
-                self._receive([[Announcement(*said) for said in announcements] for _, *announcements in lines])
+                yield from self._receive([[Announcement(*said) for said in of_rank] for _, *of_rank in lines])
                 if all(is_stuck for is_stuck, *_ in lines):
                     self._end_deadlock()
         except BaseException as failure:
@@ -266,7 +295,7 @@ class Negotiation:
         self._joined.clear()
         self.names.restart()
 
-    def _receive(self, round_: list[list[Announcement]]) -> None:
+    def _receive(self, round_: list[list[Announcement]]) -> Steps[None]:
         """Process the operations that each rank has submitted, in the same way on all ranks."""
         for rank, announcements in enumerate(round_):
             for said in announcements:
@@ -278,16 +307,21 @@ class Negotiation:
         self._end_without(self._heard.get(_CLOSE, {}).keys())
         others = set(range(self._group.size)).difference(self._joined)
         ready = [name for name, by_rank in self._heard.items() if others <= by_rank.keys()]
-        sums = []
+        agreed = []
         for name in ready:
             by_rank = self._heard.pop(name)
-            said = next(iter(by_rank.values()))
             if problem := self._problem(by_rank):
                 self._begin(name, _raise(HorovodInternalError(problem)))
-            elif said.summands:
+            else:
+                agreed.append(next(iter(by_rank.values())))
+        if on_device := [said for said in agreed if said.device]:  # before `close` begins, which ends the rounds
+            yield from DEVICE_LOCK.run(self._number, self._all_gather_text, partial(self._queue, on_device))
+        sums = []
+        for said in agreed:
+            if said.summands and not said.device:
                 sums.append(said)
             else:
-                self._begin_steps(name)
+                self._begin_steps(said.name)
         if sums:
             self._begin_sums(sums)
         if len(self._joined) == self._group.size:
@@ -339,9 +373,22 @@ class Negotiation:
         with self._lock:
             operation = self._own.get(name)
         if operation is None or operation.steps is None:
-            self._begin(name, _return(None))  # a barrier: all are here
+            self._begin(name, _return(None))  # a barrier, or queued on a device
         else:
             self._begin(name, operation.steps(self._group.nodes.channel_of_call()))
+
+    def _queue(self, agreed: list[Announcement]) -> None:
+        """Queue these operations on their device; ranks that have joined add zeros."""
+        sums: dict[CollectiveStream, dict[str, tuple[DeviceCall, ScaleFactors]]] = {}
+        for said in agreed:
+            stream, operation = self.stream(said.device), self._own.get(said.name)
+            call = operation.call if operation and operation.call else stream.zeros(said.summands)
+            if said.summands:
+                sums.setdefault(stream, {})[said.name] = call, ScaleFactors(*said.scaling)
+            else:
+                stream.run(call)
+        for stream, by_name in sums.items():
+            stream.add_up(by_name)
 
     def _begin_sums(self, sums: list[Announcement]) -> None:
         """Short arrays of one dtype are sent together, and ranks that have joined add zeros."""

@@ -95,9 +95,10 @@ def join(device: int = -1) -> int:
 
     All ranks. Until then this rank takes part with zeros in every allreduce of the others that is a sum or an average;
     an average is still divided by the number of all ranks. Other collectives fail on the ranks that call them. `device`
-    is not used.
+    is the GPU for those zeros, if this rank has not submitted a tensor on one.
     """
     negotiation = global_process_set.membership.negotiation
+    negotiation.gpu_of_join = device
     last: int = negotiation.run(Operation(Announcement("join", "join")))
     negotiation.names.restart()
     return last

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import sys
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -73,7 +74,7 @@ class ProcessSet:
     def open(self, number: int, group: Group | None) -> None:
         """Make the set usable; `group` are its ranks, None if this rank is not one of them. All its ranks."""
         self.process_set_id = number
-        self._membership = None if group is None else Membership(group, Negotiation(group, self.ranks))
+        self._membership = None if group is None else Membership(group, Negotiation(group, self.ranks, number))
 
     def close(self) -> None:
         """Make the set unusable. All its ranks."""
@@ -269,8 +270,22 @@ def mpi_threads_supported() -> bool:
 
 
 def nccl_built() -> int:
-    """0: tensors on GPUs travel through the memory of the host."""
+    """0, although tensors on GPUs travel by torch's NCCL.
+
+    Horovod's examples ask this to multiply the learning rate of Adasum by `local_size`, because its build with NCCL
+    averages within a node. Here Adasum always combines all ranks.
+    """
     return 0
+
+
+def cuda_built() -> bool:
+    """Whether the script has imported a torch for NVIDIA's GPUs."""
+    return bool(getattr(sys.modules.get("torch.version"), "cuda", None))
+
+
+def rocm_built() -> bool:
+    """The same for AMD's."""
+    return bool(getattr(sys.modules.get("torch.version"), "hip", None))
 
 
 def not_built() -> bool:

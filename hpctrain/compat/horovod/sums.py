@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import count
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -47,12 +47,12 @@ class Summand(NamedTuple):
 
     Attributes:
         name: of the operation that it belongs to.
-        array: contiguous, in host memory; it is replaced by the sum.
+        array: contiguous in host memory, or a tensor on its device; it is replaced by the sum.
         scaling: of the sum.
     """
 
     name: str
-    array: np.ndarray
+    array: Any
     scaling: ScaleFactors
 
 
@@ -123,21 +123,23 @@ class _ScaledSum:
                 copy[cut] = total
 
 
-def in_batches(summands: Sequence[Summand]) -> Iterator[list[Summand]]:
-    """Batches with one dtype and scaling, up to `_TOGETHER_BYTES`; a larger array is a separate batch."""
+def in_batches(summands: Sequence[Summand], most_bytes: int = _TOGETHER_BYTES) -> Iterator[list[Summand]]:
+    """Batches with one dtype and scaling, up to `most_bytes`; a larger array is a separate batch."""
     batch: list[Summand] = []
+    num_bytes = 0
     for summand in sorted(summands, key=_kind):
-        num_bytes = sum(other.array.nbytes for other in batch) + summand.array.nbytes
-        if batch and (num_bytes > _TOGETHER_BYTES or _kind(summand) != _kind(batch[0])):
+        if batch and (num_bytes + summand.array.nbytes > most_bytes or _kind(summand) != _kind(batch[0])):
             yield batch
-            batch = []
+            batch, num_bytes = [], 0
         batch.append(summand)
+        num_bytes += summand.array.nbytes
     if batch:
         yield batch
 
 
 def _kind(summand: Summand) -> tuple[str, ScaleFactors]:
-    return summand.array.dtype.str, summand.scaling
+    dtype = summand.array.dtype
+    return dtype.str if isinstance(dtype, np.dtype) else str(dtype), summand.scaling
 
 
 def _share_out(steps: Steps[None], whole: np.ndarray, arrays: Sequence[np.ndarray]) -> Steps[None]:

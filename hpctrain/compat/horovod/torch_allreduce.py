@@ -5,18 +5,24 @@ A tensor that is reduced in place has the result after `synchronize`, and must n
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import torch
 
+from hpctrain.arrays.library import dtype_name
+from hpctrain.compat.horovod.negotiation import Announcement
 from hpctrain.compat.horovod.operations import all_reduce_operation
 from hpctrain.compat.horovod.process_sets import ProcessSet, global_process_set
 from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction, named_op
 from hpctrain.compat.horovod.torch_compression import Compression, Compressor
+from hpctrain.compat.horovod.torch_device_reductions import all_reduce
 from hpctrain.compat.horovod.torch_handles import (
     Handle,
     Tensors,
     describe,
+    device_handle,
+    device_of,
     host_array,
     refuse,
     synchronize,
@@ -54,6 +60,11 @@ def grouped_allreduce_async_(
     targets = [tensor.detach() for tensor in tensors]
     for target in targets:
         scale(target, prescale_factor)
+    description = ", ".join(map(describe, targets))
+    if device_of(targets, process_set):
+        summands = [(dtype_name(target.dtype), target.numel()) for target in targets if reduction.op.is_sum]
+        said = Announcement(name, "allreduce", f"{description}, {reduction}", summands, reduction.scaling)
+        return device_handle(process_set, said, tensors, partial(all_reduce, reduction), in_place=True)
     arrays = [host_array(target) for target in targets]
 
     def result(_: None) -> Tensors:
@@ -61,8 +72,7 @@ def grouped_allreduce_async_(
             write_back(array, target)
         return tuple(tensors)
 
-    words = ", ".join(map(describe, targets))
-    return Handle(process_set, all_reduce_operation(name, words, arrays, reduction), result)
+    return Handle(process_set, all_reduce_operation(name, description, arrays, reduction), result)
 
 
 def grouped_allreduce_async(tensors: Tensors, *args: Any, **kwargs: Any) -> Handle:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from hpctrain.compat.horovod.reduce_op import ReduceOp
@@ -28,7 +30,7 @@ class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):
         input = input.float() if dtype in (torch.float16, torch.bfloat16) else input
         others = [axis for axis in range(input.dim()) if axis != 1]
         shape = [1, -1] + [1] * (input.dim() - 2)
-        own = input.new_tensor([input.numel() / input.shape[1]], dtype=torch.float64)
+        own = torch.tensor([input.numel() / input.shape[1]], dtype=torch.float64, device="cpu")
         count = float(allreduce(own, op=ReduceOp.Sum))
         mean = allreduce(input.sum(others), op=ReduceOp.Sum) / count
         centred = input - mean.view(shape)
@@ -44,6 +46,8 @@ class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):
         assert self.running_mean is not None
         assert self.running_var is not None
         self.num_batches_tracked += 1
-        momentum = 1 / float(self.num_batches_tracked) if self.momentum is None else self.momentum
+        momentum: Any = self.momentum
+        if momentum is None:  # a tensor, because reading the number would wait for the GPU
+            momentum = (1 / self.num_batches_tracked.double()).to(self.running_mean.dtype)
         self.running_mean.lerp_(mean.to(self.running_mean.dtype), momentum)
         self.running_var.lerp_(variance.to(self.running_var.dtype), momentum)

@@ -50,8 +50,8 @@ class FP16Compressor:
 class Compression:
     """The available kinds.
 
-    They round like Horovod's. Sums over ranks are still computed and sent in float32: fewer bytes are sent with
-    `hpctrain.distribute(model, optimizer, compression="fp16")`.
+    They round like Horovod's, but sums over ranks are computed in float32. NCCL sends long tensors in 16 bits; on CPUs
+    fewer bytes are only sent with `hpctrain.distribute(model, optimizer, compression="fp16")`.
     """
 
     none = NoneCompressor

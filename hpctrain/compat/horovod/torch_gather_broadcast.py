@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
+from itertools import pairwise
 from math import prod
 
 import numpy as np
 import torch
 
 from hpctrain.collectives import array_steps
+from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.compat.horovod.negotiation import Announcement, Operation
 from hpctrain.compat.horovod.operations import all_gather_operation, broadcast_operation
@@ -18,6 +21,8 @@ from hpctrain.compat.horovod.torch_handles import (
     Handle,
     Tensors,
     describe,
+    device_handle,
+    device_of,
     host_array,
     new_tensor,
     refuse,
@@ -35,12 +40,15 @@ def grouped_allgather_async(
     Tensors of different ranks may differ in the length of that axis. The result of the handle are new tensors.
     """
     name = process_set.membership.negotiation.names.full("allgather", name)
-    arrays = [host_array(copy_of(tensor)) for tensor in tensors]
+    description = ", ".join(describe(tensor, any_length=True) for tensor in tensors)
+    copies = [copy_of(tensor) for tensor in tensors]
+    if device_of(copies, process_set):
+        return device_handle(process_set, Announcement(name, "allgather", description), copies, Group.all_gather)
+    arrays = [host_array(copy) for copy in copies]
 
     def result(gathered: list[np.ndarray]) -> Tensors:
         return tuple(new_tensor(array, tensor) for array, tensor in zip(gathered, tensors, strict=True))
 
-    description = ", ".join(describe(tensor, any_length=True) for tensor in tensors)
     return Handle(process_set, all_gather_operation(name, description, arrays), result)
 
 
@@ -56,7 +64,7 @@ def grouped_allgather(
         return tuple(synchronize(grouped_allgather_async(tensors, name, process_set)))
 
     def gradient(*gradients: torch.Tensor) -> Tensors:
-        lengths = torch.tensor([[tensor.shape[0] if tensor.dim() else 1 for tensor in tensors]])
+        lengths = torch.tensor([[tensor.shape[0] if tensor.dim() else 1 for tensor in tensors]], device="cpu")
         of_ranks = allgather(lengths, process_set=process_set)
         starts = of_ranks[: process_set.rank()].sum(0).tolist()
         means = grouped_allreduce(gradients, process_set=process_set)
@@ -89,6 +97,10 @@ def broadcast_async_(
     name = process_set.membership.negotiation.names.full("broadcast", name)
     if root_rank not in process_set.ranks:
         raise refuse(process_set, "broadcast", name, f"root_rank={root_rank} is not in {process_set}")
+    if device_of([tensor], process_set):
+        said = Announcement(name, "broadcast", f"{describe(tensor)}, root_rank={root_rank}")
+        collective = partial(Group.broadcast, root=process_set.ranks.index(root_rank))
+        return device_handle(process_set, said, [tensor], collective, in_place=True).then(lambda _: tensor)
     target = tensor.detach()
     array = host_array(target)
 
@@ -149,27 +161,39 @@ def alltoall_async(
     if splits is None and num_rows % num_ranks:
         problem = f"{num_rows} rows cannot be divided evenly among {num_ranks} ranks: use splits"
         raise refuse(process_set, "alltoall", name, problem)
-    sent = torch.full((num_ranks,), num_rows // num_ranks) if splits is None else torch.as_tensor(splits)
+    sent = torch.as_tensor([num_rows // num_ranks] * num_ranks if splits is None else splits, device="cpu")
     if sent.is_floating_point() or sent.shape != (num_ranks,) or int(sent.min()) < 0 or int(sent.sum()) > num_rows:
         problem = f"splits={sent.tolist()} must be {num_ranks} whole numbers, at most {num_rows} together"
         raise refuse(process_set, "alltoall", name, problem)
+    said = Announcement(name, "alltoall", describe(tensor, any_length=True))
+    cuts = [slice(start, stop) for start, stop in pairwise([0, *sent.cumsum(0).tolist()])]
+    lengths: list[int] = []  # of what has arrived from each rank
+
+    def result(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        counts = [length // max(prod(rest), 1) for length in lengths]
+        received = torch.tensor(counts, dtype=torch.int32 if max(counts) < 2**31 else torch.int64, device="cpu")
+        if isinstance(splits, torch.Tensor):
+            received = received.to(splits.device, splits.dtype if received.dtype == torch.int32 else None)
+        return flat.view(sum(counts), *rest).data, received  # autograd forbids changing a view in place
+
+    def on_device(group: Group, rows: torch.Tensor) -> torch.Tensor:
+        incoming = group.all_to_all([rows[cut] for cut in cuts])
+        lengths.extend(map(len, incoming))
+        return torch.cat(incoming)
+
+    if device_of([tensor], process_set):
+        return device_handle(process_set, said, [copy_of(tensor)], on_device).then(lambda flats: result(*flats))
     array = host_array(copy_of(tensor))
-    outgoing = np.split(array, np.cumsum(sent.cpu().numpy()))[:num_ranks]
-    row = prod(rest)
+    outgoing = [array[cut] for cut in cuts]
 
     def steps(comm: Communicator) -> Steps[list[np.ndarray]]:
         return array_steps.all_to_all(comm, outgoing).steps
 
-    def result(incoming: list[np.ndarray]) -> tuple[torch.Tensor, torch.Tensor]:
-        counts = [part.size // max(row, 1) for part in incoming]
-        received = torch.tensor(counts, dtype=torch.int32 if max(counts) < 2**31 else torch.int64)
-        rows = np.concatenate(incoming).reshape(-1, *rest) if row else np.empty((0, *rest), array.dtype)
-        if isinstance(splits, torch.Tensor):
-            received = received.to(splits.device, splits.dtype if received.dtype == torch.int32 else None)
-        return new_tensor(rows, tensor), received
+    def joined(incoming: list[np.ndarray]) -> torch.Tensor:
+        lengths.extend(part.size for part in incoming)
+        return new_tensor(np.concatenate(incoming), tensor)
 
-    said = Announcement(name, "alltoall", describe(tensor, any_length=True))
-    return Handle(process_set, Operation(said, steps), result)
+    return Handle(process_set, Operation(said, steps), joined).then(result)
 
 
 def alltoall(

@@ -12,6 +12,7 @@ from hpctrain.arrays.library import dtype_name
 from hpctrain.arrays.torch_arrays import TorchArrays
 from hpctrain.compat.horovod.negotiation import Announcement, HorovodInternalError, Operation
 from hpctrain.compat.horovod.process_sets import ProcessSet
+from hpctrain.compat.horovod.torch_stream import Collective
 
 Tensors = Sequence[torch.Tensor]
 
@@ -53,6 +54,34 @@ class Handle:
         return self._result
 
 
+def device_of(tensors: Tensors, process_set: ProcessSet) -> torch.device | None:
+    """The device on which the collectives of these tensors run; None if they are sent as arrays in host memory."""
+    group = process_set.membership.group
+    return next((tensor.device for tensor in tensors if tensor.is_cuda or group.may_transport(tensor)), None)
+
+
+def device_handle(
+    process_set: ProcessSet, said: Announcement, tensors: Tensors, collective: Collective, *, in_place: bool = False
+) -> Handle:
+    """Submit a collective for each of `tensors`, which have a `device_of`; the result is a tuple of tensors."""
+    for tensor in tensors:
+        _check_sendable(tensor)
+    device = device_of(tensors, process_set)
+    assert device is not None
+    call = process_set.membership.negotiation.stream(device.type, device).call(tensors, collective)
+
+    def result(_: None) -> Tensors:
+        pairs = list(zip(call.wait(), tensors, strict=True))
+        if not in_place:
+            # `data` is no view, which autograd would forbid to change in place.
+            return tuple(done.data.to(tensor.device) for done, tensor in pairs)
+        for done, tensor in pairs:
+            _ARRAYS.write_back(done, tensor)
+        return tuple(tensors)
+
+    return Handle(process_set, Operation(said._replace(device=device.type), call=call), result)
+
+
 def poll(handle: Handle) -> bool:
     """Whether `synchronize` would return immediately."""
     return handle.poll()
@@ -81,8 +110,7 @@ def describe(tensor: torch.Tensor, any_length: bool = False) -> str:
 
 def host_array(tensor: torch.Tensor) -> np.ndarray:
     """A contiguous NumPy array on the memory of the tensor if possible, else a copy; float32 for half precision."""
-    if problem := _ARRAYS.obstacle(tensor):
-        raise ValueError(f"the tensor {problem}")
+    _check_sendable(tensor)
     view = _ARRAYS.view(tensor)
     return _ARRAYS.to_host(tensor) if view is None else view
 
@@ -104,6 +132,11 @@ def with_gradient(compute: Callable[..., Any], gradient: Callable[..., Tensors],
     tensors.
     """
     return _Differentiable.apply(compute, gradient, *tensors)  # type: ignore[no-untyped-call]
+
+
+def _check_sendable(tensor: torch.Tensor) -> None:
+    if problem := _ARRAYS.obstacle(tensor):
+        raise ValueError(f"the tensor {problem}")
 
 
 class _Differentiable(torch.autograd.Function):

@@ -1,6 +1,7 @@
 """DistributedOptimizer: an optimizer that averages gradients over all ranks before each step.
 
-Each gradient is sent as soon as `backward()` has computed it, while the next ones are computed.
+Each gradient is sent as soon as `backward()` has computed it, while the next ones are computed. On GPUs gradients are
+sent in buckets, because a negotiation for each would take longer than its kernels.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from inspect import signature
+from itertools import chain
 from typing import Any
 
 import torch
@@ -22,9 +24,11 @@ from hpctrain.compat.horovod.torch_agreement import OptimizerAgreement
 from hpctrain.compat.horovod.torch_allreduce import allreduce_async_, grouped_allreduce_async_
 from hpctrain.compat.horovod.torch_compression import Compression, Compressor
 from hpctrain.compat.horovod.torch_fused import fused
-from hpctrain.compat.horovod.torch_handles import Handle, Tensors, synchronize
+from hpctrain.compat.horovod.torch_handles import Handle, Tensors, device_of, synchronize
 from hpctrain.compat.horovod.torch_sparse import sparse_allreduce_async
+from hpctrain.compat.horovod.torch_stream import FUSION_BYTES
 from hpctrain.layout.blocks import blocks
+from hpctrain.layout.buckets import BucketParameter, cut_buckets
 
 Groups = int | Sequence[Sequence[torch.Tensor]]
 
@@ -121,11 +125,15 @@ class _GradientsOfAllRanks(_OfAllRanks):
     sparse_as_dense: bool
 
     def _prepare(self, groups: Groups | None) -> None:
-        self._groups = _groups([parameter for parameter in self._parameter_names if parameter.requires_grad], groups)
+        trained = [parameter for parameter in self._parameter_names if parameter.requires_grad]
+        self._has_buckets = (
+            groups is None and self.process_set.included() and bool(device_of(trained, self.process_set))
+        )
+        self._groups = _buckets(trained) if self._has_buckets else _groups(trained, groups)
         self._group_of = {parameter: number for number, group in enumerate(self._groups) for parameter in group}
         self._hook = partial(_call, weakref.WeakMethod(self._count_pass))  # an optimizer that was deleted is not called
         self._hooked: set[torch.Tensor] = set()
-        self._handles: dict[int, Callable[[], None]] = {}  # by group
+        self._handles: dict[int, list[Callable[[], None]]] = {}  # by group
         self._agreement = OptimizerAgreement(self.process_set)
         self._is_synchronized, self._synchronizes = False, True
         self._follow_parameters()
@@ -162,30 +170,34 @@ class _GradientsOfAllRanks(_OfAllRanks):
         if not self._left[number]:
             self._handles[number] = self._start(self._groups[number])
 
-    def _start(self, group: Tensors) -> Callable[[], None]:
-        """Start to reduce the gradients of a group; returns a function that waits for them.
+    def _start(self, group: Tensors) -> list[Callable[[], None]]:
+        """Start to reduce the gradients of a group; returns functions that wait for them.
 
         A rank without a gradient uses zeros. Parameters that are currently not trained are skipped, as in the
         optimizer.
         """
         self._agreement.begin(self, self._parameter_names)
-        name = f"gradient.{self._parameter_names[group[0]]}"
-        group = [parameter for parameter in group if parameter.requires_grad]
-        if not group:
-            return lambda: None
-        for parameter in group:
+        trained = [parameter for parameter in group if parameter.requires_grad]
+        keeps_sparse = not self.sparse_as_dense and (self._has_buckets or len(trained) == 1)
+        finishes: list[Callable[[], None]] = []
+        dense = {}
+        for parameter in trained:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-        gradients = [parameter.grad for parameter in group if parameter.grad is not None]
-        if gradients[0].is_sparse and len(group) == 1 and not self.sparse_as_dense:
-            handle = sparse_allreduce_async(gradients[0], name, self.op, self.process_set)
-            handle.then(lambda reduced: [reduced])
-            return partial(_finish, self._compression, group, handle, [gradients[0].dtype])
-        dense = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
-        compressed, dtypes = zip(*map(self._compression.compress, dense), strict=True)
+            gradient = parameter.grad
+            if gradient.is_sparse and keeps_sparse:
+                name = f"gradient.{self._parameter_names[parameter]}"
+                handle = sparse_allreduce_async(gradient, name, self.op, self.process_set).then(lambda total: [total])
+                finishes.append(partial(_finish, self._compression, [parameter], handle, [gradient.dtype]))
+            else:
+                dense[parameter] = gradient.to_dense() if gradient.is_sparse else gradient
+        if not dense:
+            return finishes
+        name = f"gradient.{self._parameter_names[group[0]]}"
+        compressed, dtypes = zip(*map(self._compression.compress, dense.values()), strict=True)
         factor = self.gradient_predivide_factor
         handle = grouped_allreduce_async_(compressed, None, name, self.op, 1 / factor, factor, self.process_set)
-        return partial(_finish, self._compression, group, handle, dtypes)
+        return [*finishes, partial(_finish, self._compression, list(dense), handle, dtypes)]
 
     def synchronize(self) -> None:
         """Wait until all gradients are reduced, e.g. to clip them; then `step` within `skip_synchronize`.
@@ -197,7 +209,7 @@ class _GradientsOfAllRanks(_OfAllRanks):
             for number, group in enumerate(self._groups):
                 if number not in self._handles:
                     self._handles[number] = self._start(group)
-            for finish in self._handles.values():
+            for finish in chain(*self._handles.values()):
                 finish()
             self._handles.clear()
             self.set_backward_passes_per_step(self.backward_passes_per_step)
@@ -313,6 +325,14 @@ def _name_added(names: dict[torch.Tensor, str], optimizer: torch.optim.Optimizer
         for parameter in group["params"]:
             if parameter not in names:
                 names[parameter] = f"added.{len(names)}"
+
+
+def _buckets(parameters: list[torch.Tensor]) -> list[Tensors]:
+    """Groups of neighbours, whose gradients are complete at about the same time."""
+    entries = [
+        BucketParameter("", each.numel(), each.itemsize, f"{each.dtype} {each.device.type}") for each in parameters
+    ]
+    return [[parameters[slot.index] for slot in bucket] for bucket in cut_buckets(entries, FUSION_BYTES, fewest=4)]
 
 
 def _groups(parameters: list[torch.Tensor], asked: Groups | None) -> list[Tensors]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import torch
 
@@ -12,11 +14,14 @@ from hpctrain.compat.horovod.process_sets import ProcessSet, global_process_set
 from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction
 from hpctrain.compat.horovod.torch_allreduce import copy_of, scale
 from hpctrain.compat.horovod.torch_compression import Compression, Compressor
+from hpctrain.compat.horovod.torch_device_reductions import reduce_scatter
 from hpctrain.compat.horovod.torch_gather_broadcast import grouped_allgather
 from hpctrain.compat.horovod.torch_handles import (
     Handle,
     Tensors,
     describe,
+    device_handle,
+    device_of,
     host_array,
     new_tensor,
     refuse,
@@ -49,11 +54,13 @@ def grouped_reducescatter_async(
         raise HorovodInternalError(str(refuse(process_set, "reducescatter", name, problem)))
     group = process_set.membership.group
     reduction = Reduction(op, group.size, prescale_factor, postscale_factor)
-    arrays = []
-    for tensor in tensors:
-        copy = copy_of(tensor)
+    said = Announcement(name, "reducescatter", f"{', '.join(map(describe, tensors))}, {reduction}")
+    copies = [copy_of(tensor) for tensor in tensors]
+    for copy in copies:
         scale(copy, prescale_factor)
-        arrays.append(host_array(copy))
+    if device_of(copies, process_set):
+        return device_handle(process_set, said, copies, partial(reduce_scatter, reduction))
+    arrays = [host_array(copy) for copy in copies]
 
     def steps(comm: Communicator) -> Steps[list[np.ndarray]]:
         own = []
@@ -67,7 +74,6 @@ def grouped_reducescatter_async(
     def result(own: list[np.ndarray]) -> Tensors:
         return tuple(new_tensor(array, tensor) for array, tensor in zip(own, tensors, strict=True))
 
-    said = Announcement(name, "reducescatter", f"{', '.join(map(describe, tensors))}, {reduction}")
     return Handle(process_set, Operation(said, steps), result)
 
 

@@ -71,10 +71,24 @@ def allgather_object(obj: T, name: str | None = None, process_set: ProcessSet = 
     return [pickle.load(stream) for _ in process_set.ranks]
 
 
+class _Pickler(pickle.Pickler):
+    """Tensors on a GPU arrive on that of the receiver; torch would put them on the sender's."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, torch.Tensor) and obj.is_cuda and not isinstance(obj, torch.nn.Parameter):
+            return _on_own_gpu, (obj.detach().cpu(), obj.requires_grad)
+        return NotImplemented  # a Parameter then comes again, as a tensor
+
+
+def _on_own_gpu(tensor: torch.Tensor, requires_grad: bool) -> torch.Tensor:
+    device = global_process_set.membership.negotiation.gpu or "cuda"
+    return tensor.to(device).requires_grad_(requires_grad)
+
+
 def _pickled(obj: Any, name: str, process_set: ProcessSet) -> memoryview:
     """Raises ValueError if that is not possible, and then HorovodInternalError on the other ranks."""
     try:
-        pickle.dump(obj, stream := io.BytesIO(), pickle.HIGHEST_PROTOCOL)  # this protocol copies no array
+        _Pickler(stream := io.BytesIO(), pickle.HIGHEST_PROTOCOL).dump(obj)  # this protocol copies no array
         return stream.getbuffer()
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         name = process_set.membership.negotiation.names.full("allgather", name)
@@ -82,5 +96,5 @@ def _pickled(obj: Any, name: str, process_set: ProcessSet) -> memoryview:
 
 
 def _joined(words: memoryview, name: str, process_set: ProcessSet) -> memoryview:
-    own = torch.frombuffer(words, dtype=torch.uint8) if words else torch.empty(0, dtype=torch.uint8)
+    own = torch.frombuffer(words, dtype=torch.uint8) if words else torch.empty(0, dtype=torch.uint8, device="cpu")
     return allgather(own, name, process_set).numpy().data
