@@ -31,9 +31,9 @@ class Buckets:
     def find(self, tensor: torch.Tensor) -> OpenArray:
         """The position of `tensor` in shared memory.
 
-        Must be called by the method that torch calls, for a complete tensor.
+        Must be called by the decorated method that torch calls, for a complete tensor.
         """
-        caller = sys._getframe(1).f_back  # None in the threads that autograd has for GPUs
+        caller = sys._getframe(2).f_back  # None in the threads that autograd has for GPUs
         if caller is None or caller.f_globals.get("__name__") != _AUTOGRAD:
             return NOT_OPEN
         if tensor not in self._seen:  # after the first step there are others

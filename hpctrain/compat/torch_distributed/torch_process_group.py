@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
+from inspect import signature
 from typing import Any, Self
 
 import torch
@@ -23,6 +24,7 @@ from hpctrain.compat.torch_distributed.torch_collectives import (
     Tensors,
     all_reduce_sparse,
 )
+from hpctrain.compat.torch_distributed.torch_device_group import OLD_NAMES, DeviceGroup
 from hpctrain.compat.torch_distributed.torch_operands import (
     Operand,
     as_bytes,
@@ -51,6 +53,21 @@ _ProcessGroup: Any = ProcessGroup  # torch's stubs list overloads that exist onl
 _SECONDS_TO_END = 1.0  # time in which other ranks may also close the group
 
 
+def _or_on_device(on_host: Callable[..., Work]) -> Callable[..., Work]:
+    """Decorates a collective: it is only called for tensors that NCCL does not take."""
+    name, parameters = on_host.__name__, signature(on_host)
+
+    @wraps(on_host)
+    def collective(self: HpctrainProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        args = parameters.bind(self, *args, **kwargs).args[1:] if kwargs else args
+        given = [argument for argument in args if argument is not None]
+        if self._leaving is None and self._on_device.accepts(name, given):
+            return self._on_device.start(name, given)
+        return on_host(self, *args)
+
+    return collective
+
+
 class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
     """Implements `torch.distributed.ProcessGroup` on the ranks of a `Group`, which is used for nothing else.
 
@@ -74,6 +91,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             if group.num_nodes == 1
             else MessageCollectives(group.nodes.channel())
         )
+        self._on_device = DeviceGroup(group, timeout, self._compare)
         self._buckets = Buckets()
         self._order = CollectiveOrder(self._collectives)
         self._messages = PointToPoint(group.comm, self._collectives)
@@ -129,6 +147,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         """The devices whose tensors it accepts, used by checkpoints."""
         return [torch.device("cpu"), *([torch.device("cuda")] if torch.cuda.is_available() else [])]
 
+    @_or_on_device
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
         """Combine each tensor over all ranks, in place. Sparse ones are summed."""
         if listed(tensors)[0].is_sparse:
@@ -144,6 +163,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         steps = partial(all_reduce_sparse, self._collectives, self.getRank(), self.getSize(), tensor)
         return self._start("all_reduce", steps, [], [tensor], opts)
 
+    @_or_on_device
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """`allreduce` of several tensors, which are sent together."""
         return self._all_reduce("all_reduce_coalesced", tensors, opts)
@@ -166,6 +186,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
 
         return self._start(kind, steps, operands, tensors, opts)
 
+    @_or_on_device
     def reduce(self, tensors: Tensors, opts: Any = None) -> Work:
         """Combine over all ranks into the tensor of `opts.rootRank`; those of other ranks are unchanged."""
         with self._share_error("reduce"):
@@ -177,6 +198,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         steps = partial(self._collectives.reduce_scatter, words, parts, parts[self.getRank()], reduction)
         return self._start("reduce", steps, [operand] if root == self.getRank() else [], tensors, opts)
 
+    @_or_on_device
     def reduce_scatter(self, outputs: Tensors, inputs: Lists, opts: Any = None) -> Work:
         """Combine the tensors that all ranks have for this one in `inputs[0]` into `outputs[0]`."""
         with self._share_error("reduce_scatter"):
@@ -185,10 +207,12 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             reduced = [self._reduced(output, [Operand(part).flat for part in parts], opts)]
         return self._reduce_scatter("reduce_scatter", reduced, opts)
 
+    @_or_on_device
     def reduce_scatter_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
         """`reduce_scatter` of one tensor, divided into equal parts."""
         return self._reduce_scatter_single("reduce_scatter_single", [output], [input], opts)
 
+    @_or_on_device
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """`reduce_scatter_single` of several tensors."""
         return self._reduce_scatter_single("reduce_scatter_single_coalesced", outputs, inputs, opts)
@@ -216,6 +240,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         outputs = [output for output, _, _ in reduced]
         return self._start(kind, steps, outputs, [output.tensor for output in outputs], opts)
 
+    @_or_on_device
     def broadcast(self, tensors: Tensors, opts: Any = None) -> Work:
         """Copy the tensor of `opts.rootRank` to every rank."""
         with self._share_error("broadcast"):
@@ -226,6 +251,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         steps = partial(self._collectives.all_gather, f"broadcast from rank {root} of {describe(operand.flat)}", parts)
         return self._start("broadcast", steps, [operand], tensors, opts)
 
+    @_or_on_device
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None) -> Work:
         """Copy `inputs[0]` of rank q to `outputs[0][q]`. Ranks may differ in its length."""
         with self._share_error("all_gather"):
@@ -240,10 +266,12 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             gathered = [self._gathered(own, [parts[index] for parts in outputs]) for index, own in enumerate(inputs)]
         return self._all_gather("all_gather_coalesced", gathered, [part for parts in outputs for part in parts], opts)
 
+    @_or_on_device
     def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
         """Join the tensors of all ranks in `output`."""
         return self._all_gather_single("all_gather_single", [output], [input], opts)
 
+    @_or_on_device
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """`all_gather_single` of several tensors."""
         return self._all_gather_single("all_gather_single_coalesced", outputs, inputs, opts)
@@ -273,6 +301,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
 
         return self._start(kind, steps, [output for outputs, *_ in gathered for output in outputs], result, opts)
 
+    @_or_on_device
     def gather(self, outputs: Lists, inputs: Tensors, opts: Any = None) -> Work:
         """On `opts.rootRank`, copy `inputs[0]` of rank q to `outputs[0][q]`."""
         with self._share_error("gather"):
@@ -282,6 +311,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             incoming = for_ranks("output tensors", parts, self.getSize(), is_read=False)
         return self._all_to_all("gather", f"gather to rank {root} of {own.dtype}", outgoing, incoming, parts, opts)
 
+    @_or_on_device
     def gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
         """On `opts.rootRank`, join the tensors of all ranks in `output`; that of other ranks is unchanged."""
         with self._share_error("gather_single"):
@@ -296,6 +326,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         steps = partial(self._collectives.all_to_all, words, outgoing, incoming)
         return self._start("gather_single", steps, [whole], [output], opts)
 
+    @_or_on_device
     def scatter(self, outputs: Tensors, inputs: Lists, opts: Any = None) -> Work:
         """Copy `inputs[0][q]` of `opts.rootRank` to `outputs[0]` of rank q."""
         with self._share_error("scatter"):
@@ -306,6 +337,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             "scatter", f"scatter from rank {root} of {own.dtype}", outgoing, incoming, outputs, opts
         )
 
+    @_or_on_device
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Copy the tensor that rank q has for this one in `inputs` to `outputs[q]`."""
         with self._share_error("all_to_all"):
@@ -313,6 +345,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
             incoming = for_ranks("output tensors", outputs, self.getSize(), is_read=False)
         return self._all_to_all("all_to_all", f"all_to_all of {inputs[0].dtype}", outgoing, incoming, outputs, opts)
 
+    @_or_on_device
     def all_to_all_single(
         self,
         output: torch.Tensor,
@@ -378,14 +411,6 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         """Like `recv`, from whichever rank has sent first; the work object returns its rank."""
         return self.recv(tensors, None, tag)
 
-    # The names used by torch before it renamed them.
-    _allgather_base = all_gather_single
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
-    gather_into_tensor = gather_single
-    _reduce_scatter_base = reduce_scatter_single
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-    alltoall_base = all_to_all_single
-
     def _start(
         self, kind: str, steps: Callable[[], Steps[Any]], written: Sequence[Operand], result: Tensors, opts: Any
     ) -> BackgroundWork:
@@ -414,17 +439,22 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         if self._leaving is not None:
             raise DistBackendError(f"{kind}: this rank has destroyed the process group")
 
+    def _compare(self, kind: str, description: str) -> Work:
+        """A collective that fails unless all ranks give the same description."""
+        return self._start(kind, partial(self._collectives.barrier, description), [], [], None)
+
     @contextmanager
     def _share_error(self, kind: str) -> Iterator[None]:
         """Send an error that only this rank has to the others, because they are about to wait for it."""
         try:
             yield
         except Exception as problem:
-            self._start(kind, partial(self._collectives.barrier, f"{kind} is refused: {problem}"), [], [], None)
+            self._compare(kind, f"{kind} is refused: {problem}")
             raise
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Applies to operations that are started later."""
+        self._on_device.set_timeout(timeout)
         self._timeout = timeout
 
     def leave(self) -> BackgroundTask[None]:
@@ -456,6 +486,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         """Release its resources immediately, even if operations are in progress."""
         self.leave()
         self._order.cancel()
+        self._on_device.abort()
         self._close()
 
     def _close(self) -> None:
@@ -463,3 +494,7 @@ class HpctrainProcessGroup(_ProcessGroup):  # type: ignore[misc]
         # MPI reuses the number of a closed communicator: the next one would receive messages still in transfer.
         if self.group.num_nodes == 1 or self._have_all_left():
             self.group.close()
+
+
+for _name, _old_name in OLD_NAMES.items():
+    setattr(HpctrainProcessGroup, _old_name, getattr(HpctrainProcessGroup, _name))

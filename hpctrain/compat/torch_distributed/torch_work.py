@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -122,7 +122,10 @@ class BackgroundWork(Work):
 
     def _complete(self, future: torch.futures.Future[Result]) -> None:
         if self._failure is None:
-            future.set_result(self._result)
+            # Callbacks run on the GPU that is current here, which in a new thread would be GPU 0.
+            gpu = next((tensor.device for tensor in self._result if tensor.is_cuda), None)
+            with nullcontext() if gpu is None else torch.cuda.device(gpu):
+                future.set_result(self._result)
         else:
             future.set_exception(self._failure)  # type: ignore[arg-type]  # torch's annotation is wrong
 
