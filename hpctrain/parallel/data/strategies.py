@@ -27,9 +27,9 @@ from hpctrain.parallel.data.gradient_sync.all_reduce import (
 )
 from hpctrain.parallel.data.gradient_sync.central import CentralGradients, CompressedCentralGradients
 from hpctrain.parallel.data.gradient_sync.device_reduce_scatter import (
-    AgreedReduceScatter,
     DeviceBackwardReduceScatter,
     DeviceReduceScatter,
+    DeviceReduceScatterBetweenGathers,
     DeviceStepReduceScatter,
 )
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, OwnGradients
@@ -41,6 +41,7 @@ from hpctrain.parallel.data.gradient_sync.node_shared import (
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import (
     BackwardReduceScatter,
     CompressedShards,
+    ReduceScatterBetweenGathers,
     ReduceScatterGradients,
     StepReduceScatter,
 )
@@ -181,53 +182,58 @@ def _sharded(inputs: StrategyInputs) -> Components:
     if settings.compression != "none":
         compressed = CompressedShards(group, settings, inputs.seed)
         return Components(shards, compressed, GatheredWeights(group, shards, inputs.transport))
-    if inputs.transport:
-        return _sharded_on_device(inputs, shards, inputs.transport)
     shares_memory = not _why_not_shared(inputs)
-    in_backward = StepReduceScatter if inputs.in_stages else BackwardReduceScatter
     if shares_memory and group.num_nodes == 1:
         slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
         weights: WeightSync = NodeSharedWeights(group, slices)
         if settings.shard == "optimizer":
             return Components(slices, NodeSharedGradients(group, slices), weights)
-        return Components(slices, in_backward(group, slices), weights)
+        return Components(slices, _sharded_gradients(inputs, slices), weights)
+    if settings.shard == "parameters" and is_torch(inputs.model) and not inputs.in_stages:
+        return _gathered_in_passes(inputs, shards)
+    # Ranks start gradients without comparing, so weights go by the group's transport, on which every call is compared.
+    transport = inputs.transport and group.transport(inputs.like)
     if settings.shard == "parameters":
-        return Components(shards, in_backward(group, shards), _sharded_weights(inputs, shards))
-    if shares_memory:
+        weights = _weights_for_step(inputs, shards, transport)
+    elif shares_memory:
         shards = by_node = NodeShards.of(group.rank, group.nodes.topology)
         weights = NodeGatheredWeights(group, by_node)
     else:
-        weights = GatheredWeights(group, shards)
-    kind = ReduceScatterGradients if settings.shard == "optimizer" else in_backward
-    return Components(shards, kind(group, shards), weights)
+        weights = GatheredWeights(group, shards, transport)
+    return Components(shards, _sharded_gradients(inputs, shards), weights)
 
 
-def _sharded_on_device(inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport) -> Components:
-    group, shard = inputs.group, inputs.settings.shard
-    if shard == "parameters" and is_torch(inputs.model) and not inputs.in_stages:
-        from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsOnDemand
-
-        agreed = AgreedReduceScatter(group, shards, transport)
-        return Components(shards, agreed, TorchWeightsOnDemand(group, shards, transport, agreed.largest))
-    # Ranks start gradients without comparing, so weights go by the group's transport, on which every call is compared.
-    compared = group.transport(inputs.like)
-    is_whole = shard != "parameters"
-    weights = GatheredWeights(group, shards, compared) if is_whole else _sharded_weights(inputs, shards, compared)
-    in_backward = DeviceStepReduceScatter if inputs.in_stages else DeviceBackwardReduceScatter
-    kind = DeviceReduceScatter if shard == "optimizer" else in_backward
-    return Components(shards, kind(group, shards, transport), weights)
+def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> GradientSync:
+    group, transport = inputs.group, inputs.transport
+    if inputs.settings.shard == "optimizer":
+        return DeviceReduceScatter(group, shards, transport) if transport else ReduceScatterGradients(group, shards)
+    if inputs.in_stages:
+        return DeviceStepReduceScatter(group, shards, transport) if transport else StepReduceScatter(group, shards)
+    return DeviceBackwardReduceScatter(group, shards, transport) if transport else BackwardReduceScatter(group, shards)
 
 
-def _sharded_weights(
-    inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport | None = None
+def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:
+    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsOnDemand
+
+    group, transport = inputs.group, inputs.transport
+    gradients = (
+        DeviceReduceScatterBetweenGathers(group, shards, transport)
+        if transport
+        else ReduceScatterBetweenGathers(group, shards)
+    )
+    return Components(shards, gradients, TorchWeightsOnDemand(group, shards, transport, gradients.largest))
+
+
+def _weights_for_step(
+    inputs: StrategyInputs, shards: DisjointPartition, transport: DeviceTransport | None
 ) -> WeightSync:
     if not is_torch(inputs.model):
         from hpctrain.parallel.data.weight_sync.nn_fully_sharded import NnWeightsForStep
 
         return NnWeightsForStep(inputs.group, shards, transport)
-    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsForStep, TorchWeightsOnDemand
+    from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsForStep
 
-    return (TorchWeightsForStep if inputs.in_stages else TorchWeightsOnDemand)(inputs.group, shards, transport)
+    return TorchWeightsForStep(inputs.group, shards, transport)
 
 
 def _reproducible(inputs: StrategyInputs) -> Components:

@@ -19,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 from hpctrain import Group
+from hpctrain.parallel.data.weight_sync import torch_bucket_gather
 from hpctrain.parallel.registry import synchronizer_of
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -249,21 +250,33 @@ def test_parameters_keep_their_identity_attributes_and_hooks(apart: Group) -> No
 def test_few_buckets_have_memory_at_a_time(apart: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if autograd has saved weights twice over, for second derivatives."""
     model, optimizer = made(apart, lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(8))))
-    sync: Any = synchronizer_of(model, "").plan.weight_sync
-    gather, storages, most = sync._gather_steps, [], 0
+    bits_of, storages, most = torch_bucket_gather.bits_of, [], 0
 
-    def counted(whole: torch.Tensor, *others: Any) -> Any:
+    def counted(whole: torch.Tensor) -> Any:
         nonlocal most
         storages.append(weakref.ref(whole.untyped_storage()))
         most = max(most, sum(storage() is not None for storage in storages))
-        return gather(whole, *others)
+        return bits_of(whole)
 
-    monkeypatch.setattr(sync, "_gather_steps", counted)
+    monkeypatch.setattr(torch_bucket_gather, "bits_of", counted)
     for _ in range(2):
         optimizer.zero_grad()
         physics(model, batch(apart)).backward()
         optimizer.step()
     assert 3 <= most <= 4  # the one in use, the one before, the next; the worker may not have let go of another
+
+
+def test_only_one_rank_may_have_a_gradient_of_the_first_bucket(apart: Group) -> None:
+    def make() -> nn.Module:
+        model = layers()
+        model[-2].extra = nn.Parameter(torch.ones(3))
+        return model
+
+    def loss(model: Any, inputs: torch.Tensor) -> torch.Tensor:
+        common, num_ranks = squares(model, inputs), len(batch()) // len(inputs)
+        return common if num_ranks > 1 and apart.rank else common + num_ranks * model[-2].extra.sum()
+
+    check(apart, make, loss)
 
 
 def test_a_rank_that_reads_alone_is_told(apart: Group) -> None:

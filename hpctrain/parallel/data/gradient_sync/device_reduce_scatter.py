@@ -96,12 +96,6 @@ class DeviceBackwardReduceScatter(ShardedGradients):
         self._full.add(number)
         self._send(self._num_ready())
 
-    def _num_ready(self) -> int:
-        number = self._next
-        while number in self._full:
-            number += 1
-        return number
-
     def _send(self, stop: int) -> None:
         for number in range(self._next, stop):
             own, whole = self._own[number], self._gradient_buffers.pop(number, None)
@@ -124,7 +118,7 @@ class DeviceStepReduceScatter(DeviceBackwardReduceScatter):
     last_for_step = True
 
 
-class AgreedReduceScatter(DeviceBackwardReduceScatter):
+class DeviceReduceScatterBetweenGathers(DeviceBackwardReduceScatter):
     """Implements `GradientSync` on a transport that also gathers weights during the pass (ZeRO stage 3).
 
     Both must alternate in the same way on all ranks, although a rank that lacks a gradient fills its bucket late. So

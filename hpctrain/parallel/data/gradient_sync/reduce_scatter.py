@@ -149,6 +149,13 @@ class ShardedGradients(StatelessGradientSync):
         """The sum over all ranks."""
         return sum_over_ranks(self._group, number)
 
+    def _num_ready(self) -> int:
+        """So many of the first buckets are full on this rank."""
+        number = self._next
+        while number in self._full:
+            number += 1
+        return number
+
     def _complete(self) -> None:
         self._send_all()
         self._full.clear()
@@ -231,6 +238,29 @@ class BackwardReduceScatter(ShardedGradients):
                 kept[...] = mean
             else:
                 kept += mean
+
+
+class ReduceScatterBetweenGathers(BackwardReduceScatter):
+    """Implements `GradientSync` for ranks that also meet during the pass, to gather weights (ZeRO stage 3).
+
+    A rank that lacks a gradient fills its bucket only after the last gather. So backward waits for room only if all
+    ranks had filled the next buffer when they last met.
+    """
+
+    _num_ready_everywhere = 0
+
+    def largest(self, numbers: np.ndarray) -> np.ndarray:
+        """The maximum over ranks of the 1-D integers that they compare before a gather."""
+        largest: np.ndarray = self._group.all_reduce(np.append(numbers, ~self._num_ready()), Op.MAX)
+        self._num_ready_everywhere = ~int(largest[-1])
+        return largest[:-1]
+
+    def _has_no_room(self) -> bool:
+        return self._next < self._num_ready_everywhere and super()._has_no_room()
+
+    def _send_all(self) -> None:
+        self._num_ready_everywhere = 0
+        super()._send_all()
 
 
 class StepReduceScatter(BackwardReduceScatter):

@@ -57,7 +57,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         transport: DeviceTransport | None = None,
         largest: Callable[[np.ndarray], np.ndarray] | None = None,
     ) -> None:
-        """`largest`: the maximum over ranks by which they compare, if gradients use the transport during passes."""
+        """`largest`: the maximum over ranks by which they compare, if gradients are sent between gathers."""
         super().__init__(group, shards, transport)
         self._gatherer = BucketGather(group, shards, transport)
         self._largest = largest or partial(group.all_reduce, op=Op.MAX)
