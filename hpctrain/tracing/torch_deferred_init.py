@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from math import prod, sqrt
 from typing import Any, TypeVar
 
@@ -22,6 +23,8 @@ from hpctrain.tracing.torch_init_recorder import RECORDER, AsOnCPU, Recorder, ex
 M = TypeVar("M", bound=torch.nn.Module)
 
 _WHOLE = "_made_whole"  # attribute of a module: why its weights could not be deferred
+_DEVICE = "_future_device"  # attribute of a weight without memory
+_MOVES = ("to", "cuda", "cpu")
 
 
 def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
@@ -29,7 +32,7 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
 
     So a model that does not fit on one rank can be cut into stages. Its weights get the values that they would have
     had, and must be the same on all ranks: call `torch.manual_seed` before. Until `distribute`, the module can be
-    passed to an optimizer, but it cannot compute, and you cannot load weights into it.
+    moved to a GPU and passed to an optimizer, but it cannot compute, and you cannot load weights into it.
 
     This works for weights that torch's functions initialise on the CPU. If `make` does something else, for example
     reads weights from a file, it is called again, and the module is an ordinary one; `distribute` then prints a note
@@ -43,6 +46,7 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
                 module = make(*args, **kwargs)
             if isinstance(module, torch.nn.Module):
                 recorder.settle(module)
+                allow_moves(module)
         return module
     except Exception as error:
         reason = str(recorder.failure or error)
@@ -54,6 +58,37 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     note = f"each rank has first created the whole model ({whole}), because its function cannot be recorded: {reason}"
     object.__setattr__(module, _WHOLE, note)
     return module
+
+
+def allow_moves(module: torch.nn.Module) -> None:
+    """Let `module.to(device)` only note the device of weights without memory: torch cannot copy them."""
+    for tensor in module.parameters():
+        if hasattr(tensor, RECORDER):
+            vars(tensor).update({method: partial(_move, tensor, getattr(torch.Tensor, method)) for method in _MOVES})
+
+
+def _move(tensor: torch.Tensor, method: Callable[..., torch.Tensor], *args: Any, **kwargs: Any) -> torch.Tensor:
+    if not tensor.is_meta:
+        return method(tensor, *args, **kwargs)
+    moved = method(tensor.new_empty((0,) * tensor.ndim, device=device_of(tensor)), *args, **kwargs)
+    if not moved.is_meta:
+        setattr(tensor, _DEVICE, moved.device)
+    # Another dtype or memory format is a change, which `check_unchanged` refuses.
+    return torch.Tensor.to(tensor, moved.dtype, memory_format=kwargs.get("memory_format", torch.preserve_format))
+
+
+def device_of(tensor: torch.Tensor) -> torch.device:
+    """Its device; for a weight without memory, the one on which it will get it."""
+    is_waiting = tensor.is_meta and hasattr(tensor, RECORDER)
+    return getattr(tensor, _DEVICE, torch.device("cpu")) if is_waiting else tensor.device
+
+
+def _end_moves(tensor: torch.Tensor) -> torch.device:
+    """Undo `allow_moves`, and return `device_of`."""
+    device = device_of(tensor)
+    for name in (*_MOVES, _DEVICE):
+        vars(tensor).pop(name, None)
+    return device
 
 
 def why_whole(module: torch.nn.Module) -> Sequence[str]:
@@ -92,7 +127,7 @@ def stand_in(module: torch.nn.Module, dtype: torch.dtype | None = None) -> None:
             length = 1 + sum(stride * (number - 1) for stride, number in zip(strides, its.shape, strict=True))
             bound = 2 / sqrt(prod(its.shape[1:]))  # keeps the scale of activations, also through many layers
             row = torch.empty(length, dtype=dtype or its.dtype).uniform_(-bound, bound, generator=generator)
-            exchange(its, row.as_strided(its.shape, tuple(strides)))
+            exchange(its, row.to(device_of(its)).as_strided(its.shape, tuple(strides)))
 
 
 @contextmanager
@@ -110,8 +145,9 @@ def standing_in(module: torch.nn.Module) -> Iterator[None]:
 
 def leave_without_memory(tensor: torch.Tensor) -> None:
     """A weight that has no memory yet will get none: make it an ordinary tensor that repeats one number."""
-    if tensor.__dict__.pop(RECORDER, None) is not None:
-        exchange(tensor, torch.zeros((), dtype=tensor.dtype).expand(tensor.shape))
+    if RECORDER in vars(tensor):
+        exchange(tensor, torch.zeros((), dtype=tensor.dtype, device=_end_moves(tensor)).expand(tensor.shape))
+        delattr(tensor, RECORDER)
 
 
 @returning_freed_memory()
@@ -120,8 +156,13 @@ def materialize(tensors: Iterable[torch.Tensor]) -> None:
     would give.
     """
     waiting: dict[Recorder, list[torch.Tensor]] = {}
-    for its in tensors:
-        if hasattr(its, RECORDER):
-            waiting.setdefault(getattr(its, RECORDER), []).append(its)
+    for tensor in tensors:
+        if (recorder := getattr(tensor, RECORDER, None)) is None:
+            continue
+        if (device := _end_moves(tensor)).type == "cpu":
+            waiting.setdefault(recorder, []).append(tensor)
+        else:  # from the CPU's random numbers, with one weight at a time in host memory
+            recorder.give_memory([tensor])
+            exchange(tensor, tensor.detach().to(device))
     for recorder, weights in waiting.items():
         recorder.give_memory(weights)

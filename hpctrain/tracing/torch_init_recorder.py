@@ -137,7 +137,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return function(*args, **kwargs)
         if device := kwargs.get("device"):
             if device.type not in ("cpu", "meta"):  # the latter are created by C++ for operations on a large tensor
-                raise NotFollowed(f"it puts tensors on {device}")
+                raise NotFollowed(f"it puts tensors on {device}, instead of deferred_init(...).to(device)")
             kwargs = {**kwargs, "device": torch.device("cpu")}
         inputs = [*tensors_in([args, kwargs])]
         changed = [*_changed(function, args, kwargs)]

@@ -18,7 +18,7 @@ from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.stateful import global_generators, seed_generator
-from hpctrain.tracing.torch_deferred_init import deferred_init, stand_in, standing_in
+from hpctrain.tracing.torch_deferred_init import allow_moves, deferred_init, stand_in, standing_in
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
@@ -50,7 +50,7 @@ def create_module(
     """
     in_float64 = job.training.dtype == "float64"
     own = getattr(task, "deferred_model", None)  # of a task that reads its weights from files
-    can_wait = deferred and device.type == "cpu" and not (own and in_float64)
+    can_wait = deferred and not (own and in_float64)
     make = (own or partial(deferred_init, task.model)) if can_wait else task.model
     module = seeded(job.run.seed, partial(checked_model, make, own or task.model, size_check) if size_check else make)
     if not isinstance(module, torch.nn.Module):
@@ -59,6 +59,9 @@ def create_module(
         raise ModelError(f"the model of the task {type(task).__name__} has nothing to train: it is frozen, or empty")
     replace_dropout(module, job.run.seed)
     mark_tables(module)
+    if can_wait and device.type != "cpu":
+        allow_moves(module)
+        module.to(device)
     if can_wait and in_float64:
         stand_in(module, torch.float64)
     if in_float64 or not can_wait:
