@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import sqrt
 
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.optim.adam import AdamW
 from hpctrain.optim.optimizer import Array, ValueAndGradient
 
@@ -35,7 +36,8 @@ def orthogonal(matrix: Array) -> Array:
     a, b, c = _COEFFICIENTS
     rows, columns = matrix.shape
     x = matrix if rows <= columns else matrix.T
-    x = x / max(sqrt(float((x * x).sum())), _SMALLEST_NORM)
+    square = (x * x).sum()
+    x = x / ((square**0.5).clip(_SMALLEST_NORM) if gpu_arrays_of(x) else max(sqrt(float(square)), _SMALLEST_NORM))
     for _ in range(_ITERATIONS):
         gram = x @ x.T
         x = a * x + (b * gram + c * (gram @ gram)) @ x

@@ -64,7 +64,7 @@ class MovingAverage:
         if not self._is_local:
             return self._averages or ()
         num_readers = self._synchronizer.plan.num_readers  # the weights of a dedicated server lag behind
-        own = (on_host(average) * (self._group.rank < num_readers) for average in self._averages or ())
+        own = (average * (self._group.rank < num_readers) for average in self._averages or ())
         return [self._group.all_reduce(array, Op.SUM) / num_readers for array in own]
 
     @contextmanager
@@ -87,7 +87,7 @@ class MovingAverage:
     def _replaced(self, arrays: Sequence[Any], *, gathers: bool) -> Iterator[None]:
         """`gathers`: the arrays are whole buckets, of which each rank saves and provides its part."""
         own = [array[held] if gathers else array for array, held in zip(arrays, self._held, strict=True)]
-        saved = [np.array(on_host(array)) for array in own]
+        saved = [array * 1 for array in own]
         self._write(self._common(), arrays, gathers=gathers)
         yield  # after an exception other ranks would not join, and the run ends without a checkpoint
         self._write(saved, arrays, gathers=gathers)
@@ -96,33 +96,40 @@ class MovingAverage:
         comm = self._group.comm
         comm.idle_barrier()  # ranks of a node may share these arrays
         for number, array in enumerate(arrays):
-            values = on_host(parts[number])
-            if gathers:
-                own, values = values, np.empty(len(array), values.dtype)
+            if not gathers:
+                array[...] = parts[number]
+            elif transport := self._group.transport(array):
+                array[...] = -0.0  # parts have any lengths and order, so they are added: this changes no bit
+                array[self._held[number]] = parts[number]
+                transport.all_reduce(array).wait()
+            else:
+                own = on_host(parts[number])
+                values = np.empty(len(array), own.dtype)
                 values[self._held[number]] = own
                 all_gather(comm, [values[cut] for cut in self._cuts[number]])
-            library_of(array).from_host(values, array)
+                library_of(array).from_host(values, array)
         comm.idle_barrier()
 
-    def _pieces(self) -> Iterator[tuple[int, Sequence[str], tuple[int, ...], slice, slice]]:
-        """Bucket, names and shape of each parameter with elements here; these in the parameter, and in the average."""
+    def _pieces(self) -> Iterator[tuple[int, Sequence[str], tuple[int, ...], tuple[int, ...], slice, slice]]:
+        """Bucket, names, shape and order of each parameter with elements here; these in it, and in the average."""
         names = names_of_weights(getattr(self._synchronizer.trainable.state, "model", None))
         for number, (bucket, held) in enumerate(zip(self._buckets, self._held, strict=True)):
-            for name, (start, shape) in zip(bucket.names, bucket.places, strict=True):
+            orders = bucket.orders or [()] * len(bucket.names)
+            for name, (start, shape), order in zip(bucket.names, bucket.places, orders, strict=True):
                 first, stop = max(start, held.start), min(start + int(np.prod(shape)), held.stop)
                 if first < stop:
                     in_parameter, here = (
                         slice(first - start, stop - start),
                         slice(first - held.start, stop - held.start),
                     )
-                    yield number, names.get(name, [name]), tuple(shape), in_parameter, here
+                    yield number, names.get(name, [name]), tuple(shape), order, in_parameter, here
 
     def segments(self) -> list[Segment]:
         """This rank's part of the whole arrays; tied weights have each of their names, as in the model."""
         averages = self._common()
         own = (
-            Segment(f"{self._kind}/{name}", shape, elements.start, averages[number][here])
-            for number, names, shape, elements, here in (self._pieces() if averages else ())
+            Segment(f"{self._kind}/{name}", shape, elements.start, averages[number][here], order=order)
+            for number, names, shape, order, elements, here in (self._pieces() if averages else ())
             for name in names
         )
         return [*self._synchronizer.state.in_whole_model(own)]
@@ -131,11 +138,12 @@ class MovingAverage:
         """From what `segments` gave on any mesh. Raises CheckpointError if an array is missing. Any rank."""
         source = StateOfParts(source, self._synchronizer.parts)
         averages = [_widened(weights) * 1 for weights in self._weights()]
-        for number, names, _, elements, here in self._pieces():
+        for number, names, _, order, elements, here in self._pieces():
             found = [array for name in names if (array := f"{self._kind}/{name}") in source.arrays]
             if not found:
                 raise CheckpointError(f"the checkpoint has moving averages, but none of {names[0]}")
-            library_of(averages[number]).from_host(read_elements(source, found[0], [elements]), averages[number][here])
+            values = read_elements(source, found[0], [elements], order)
+            library_of(averages[number]).from_host(values, averages[number][here])
         self._averages = averages
 
 
