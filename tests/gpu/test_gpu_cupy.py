@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
-import re
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
 pytestmark = pytest.mark.gpu
-
-STAND_IN = Path(__file__).parents[1] / "without_gpu" / "cupy"
 
 
 def write_into_numpy(array: Any) -> None:
@@ -74,39 +68,3 @@ def test_memory_is_page_locked_once(cupy_library: Any) -> None:
     with pytest.raises(runtime.CUDARuntimeError, match="cudaErrorHostMemoryAlreadyRegistered"):
         runtime.hostRegister(buffer.ctypes.data, buffer.nbytes, 1)
     runtime.hostUnregister(buffer.ctypes.data)
-
-
-@pytest.mark.no_stand_in
-def test_the_stand_in_has_cupys_functions_with_their_parameters() -> None:
-    """The first of them, or all: those that it has from 13.6 on. Needs CuPy, and no GPU."""
-    cupy = pytest.importorskip("cupy")
-    module = ast.parse((STAND_IN / "__init__.py").read_text())
-    values = [name for node in module.body if isinstance(node, ast.Assign) for name in ast.walk(node.targets[0])]
-    assert [its.id for its in values if isinstance(its, ast.Name) and not hasattr(cupy, its.id)] == []
-    for name, parameters in _functions(module).items():
-        assert parameters == [*inspect.signature(getattr(cupy, name)).parameters][: len(parameters)], name
-    cuda = ast.parse((STAND_IN / "cuda" / "__init__.py").read_text())
-    for name in ("Stream", "Event"):
-        parameters = _functions(_class(cuda, name), "__init__")["__init__"]
-        theirs = [*inspect.signature(getattr(cupy.cuda, name).__init__).parameters]
-        assert parameters == theirs[: len(parameters)], name
-    for name, parameters in _functions(_class(ast.parse((STAND_IN / "_array.py").read_text()), "ndarray")).items():
-        if callable(method := getattr(cupy.ndarray, name)):
-            words = re.match(r"[\w.]+\((.*)\)", method.__doc__)
-            assert words, name
-            theirs = [re.split(r"[=:]", part)[0].split()[-1].lstrip("*") for part in words[1].split(", ")]
-            assert parameters == theirs[: len(parameters)], name
-
-
-def _class(module: ast.Module, name: str) -> ast.ClassDef:
-    return next(node for node in module.body if isinstance(node, ast.ClassDef) and node.name == name)
-
-
-def _functions(of: ast.Module | ast.ClassDef, *private: str) -> dict[str, list[str]]:
-    """The parameters of each public function, and of these others."""
-    found = {}
-    for node in of.body:
-        if isinstance(node, ast.FunctionDef) and (node.name[0] != "_" or node.name in private):
-            its = node.args
-            found[node.name] = [arg.arg for arg in [*its.args, *([its.vararg] if its.vararg else []), *its.kwonlyargs]]
-    return found

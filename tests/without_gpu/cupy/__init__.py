@@ -1,7 +1,7 @@
 """CuPy for a machine without a GPU, where PYTHONPATH names this folder: as strict as CuPy, and in some things stricter.
 
-It has what hpctrain asks of CuPy and no more, with CuPy's parameters: `tests/gpu/test_gpu_cupy.py` compares the two
-where CuPy is installed. What is missing here is an AttributeError; see whether CuPy has it before you add it.
+It has what hpctrain asks of CuPy and no more, with CuPy's parameters: `test_arrays_cupy_wheel.py` compares the two
+in every run of the tests. What is missing here is an AttributeError; see whether CuPy has it before you add it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _ufunc(function: np.ufunc) -> Any:
 
 add, subtract, multiply, divide = map(_ufunc, (np.add, np.subtract, np.multiply, np.divide))
 maximum, minimum, square, sqrt = map(_ufunc, (np.maximum, np.minimum, np.square, np.sqrt))
-exp, log, tanh = map(_ufunc, (np.exp, np.log, np.tanh))
+exp, log, log1p, tanh = map(_ufunc, (np.exp, np.log, np.log1p, np.tanh))
 isfinite, isnan, matmul = map(_ufunc, (np.isfinite, np.isnan, np.matmul))
 
 
@@ -144,6 +144,10 @@ def stack(tup: Any, axis: int = 0, out: Any = None, *, dtype: Any = None, castin
 
 def concatenate(tup: Any, axis: int = 0, out: Any = None, *, dtype: Any = None, casting: str = "same_kind") -> ndarray:
     return launch(lambda *values: np.concatenate(values, axis, dtype=dtype, casting=casting), *tup, out=out)
+
+
+def get_default_memory_pool() -> Any:
+    return SimpleNamespace(total_bytes=lambda: sum(memory.values.nbytes for memory in cuda.MEMORIES))
 
 
 def _as_strided(x: ndarray, shape: Any = None, strides: Any = None) -> ndarray:

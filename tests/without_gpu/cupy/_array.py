@@ -34,6 +34,7 @@ class ndarray:
     nbytes = property(lambda self: self._values.nbytes)
     device = property(lambda self: Device(self._memory.device))
     data = property(lambda self: MemoryPointer(self._memory, self._values.ctypes.data))
+    base = property(lambda self: None if self._values is self._memory.values else self._view(self._memory.values))
     T = property(lambda self: self.transpose())
 
     @property
@@ -163,6 +164,9 @@ class ndarray:
 
     def argmax(self, axis: Any = None, out: Any = None, dtype: Any = None, keepdims: bool = False) -> ndarray:
         return launch(lambda values: values.argmax(axis, keepdims=keepdims), self, out=out)
+
+    def clip(self, min: Any = None, max: Any = None, out: Any = None) -> ndarray:
+        return launch(lambda values: values.clip(min, max), self, out=out)
 
     def round(self, decimals: int = 0, out: Any = None) -> ndarray:
         return launch(lambda values: values.round(decimals), self, out=out)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -262,7 +263,7 @@ class Stream:
 
     def record(self, event: Event | None = None) -> Event:
         event = event or Event()
-        event.work = self._queue.so_far()
+        event.work, event.time = self._queue.so_far(), time.perf_counter()
         return event
 
     def wait_event(self, event: Event) -> None:
@@ -289,6 +290,10 @@ class Event:
             queue.finish(number)
 
 
+def get_elapsed_time(start_event: Event, end_event: Event) -> float:
+    return 1000 * (end_event.time - start_event.time)
+
+
 def get_current_stream(device_id: int = -1) -> Stream:
     return CURRENT.streams.get(CURRENT.device if device_id == -1 else device_id, Stream.null)
 
@@ -312,6 +317,7 @@ runtime = SimpleNamespace(
     getDeviceCount=lambda: NUM_GPUS,
     getDevice=lambda: CURRENT.device,
     deviceGetPCIBusId=lambda device: f"0000:{device:02X}:00.0",
+    memGetInfo=lambda: (2**34, 2**34),
     hostRegister=_host_register,
     hostUnregister=LOCKED.pop,
 )
