@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import shutil
 import sys
+from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import nsmallest
@@ -23,9 +24,11 @@ if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.costs.mesh_step import MeshStep
     from hpctrain.job.settings import Job
     from hpctrain.schedules.cut import BlockCost
+    from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import JobForecast
 
 _WIDTH = 100  # width of the schedule without a terminal
+_GPU_LINK = "pcie4"
 _MOST_ROWS = 32  # of a table with a row for each node
 _MOST_LETTERS = 60  # of a set of ranks
 
@@ -38,6 +41,7 @@ strategy that would be selected, and the alternatives.
 
 Does not start MPI. It times the blocks of the model on this machine, and assumes that all nodes are like this one.
 For a model that is too large to be timed here, it shows memory and bytes from the shapes alone.
+On a machine with a GPU, each rank gets one like it. Elsewhere --gpu-memory shows memory and bytes of a job on GPUs.
 """
 
 
@@ -47,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
         request = parse(given.job)
         job = load_job(request.job, request.overrides)
-        say(_text(job, given.ranks, given.nodes, given.link))
+        say(_text(job, given))
         return 0
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)
@@ -62,13 +66,17 @@ def _parser() -> Parser:
     parser.add_argument(
         "--link", default="10gbit", help="link between nodes: a name, or values such as 2us,24GB/s; default: 10gbit"
     )
+    parser.add_argument(
+        "--gpu-link", help=f"link between the GPUs of a node: a name, such as nvlink4, or values; default: {_GPU_LINK}"
+    )
+    parser.add_argument("--gpu-memory", type=positive, metavar="GB", help="of each GPU; default: what is free here")
     return parser
 
 
-def _text(job: Job, num_ranks: int, num_nodes: int, link: str) -> str:
+def _text(job: Job, given: Namespace) -> str:
     gc.disable()  # a long schedule is millions of small objects, which it would search again and again
     try:
-        return "\n".join(_plan(job, num_ranks, num_nodes, link))
+        return "\n".join(_plan(job, given))
     except Exception as error:
         if not is_out_of_memory(error):
             raise
@@ -79,8 +87,9 @@ def _text(job: Job, num_ranks: int, num_nodes: int, link: str) -> str:
         gc.enable()
 
 
-def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
+def _plan(job: Job, given: Namespace) -> Iterator[str]:
     """The lines, section by section."""
+    num_ranks, num_nodes, link = given.ranks, given.nodes, given.link
     if num_ranks % num_nodes:
         raise InputError(
             f"--ranks {num_ranks} --nodes {num_nodes}: all nodes must have the same number of ranks: use a multiple"
@@ -90,15 +99,22 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
     from hpctrain.launch.environment import chosen_threads
     from hpctrain.parallel.plan import Plan
     from hpctrain.train.build_trainer import workload_alone
+    from hpctrain.train.engines.build_engine import import_library
     from hpctrain.train.forecast.memory_check import check_threads
     from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import forecast_job
+    from hpctrain.train.free_memory import has_gpu
 
     nodes = NodeModel(num_ranks // num_nodes, link_of(link))
     Plan.fit(job.parallel, num_ranks, [rank // nodes.ranks_per_node for rank in range(num_ranks)])
     check_threads(job.run.threads, job.model.engine)
     # with the same number of threads as ranks
     set_threads(chosen_threads(job.run.threads) or max(1, cores_of_node() // nodes.ranks_per_node))
+    import_library(job.model.engine)
+    gpu_is_here = has_gpu(job.model.engine, job.run.device)
+    if gpu_is_here or given.gpu_memory or given.gpu_link:
+        job, nodes = _on_gpus(job, nodes, given, gpu_is_here=gpu_is_here)
+        yield f"a GPU with {size(nodes.gpu_bytes)} for each rank, linked by {given.gpu_link or _GPU_LINK} in a node\n"
     with workload_alone(job) as workload:
         if job.parallel.strategy == "auto":
             from hpctrain.train.forecast.choose_strategy import choose_alone
@@ -114,9 +130,38 @@ def _plan(job: Job, num_ranks: int, num_nodes: int, link: str) -> Iterator[str]:
         yield f"\nno forecast of the time: {forecast.not_timed}"
         return
     yield from _sums(forecast.asked)
+    if nodes.gpu_bytes and not gpu_is_here:
+        yield "\nno forecast of the time: this machine has no GPU on which to time the model"
+        return
     if forecast.asked.num_stages > 1:
         yield from _schedule(job, forecast.asked)
     yield from _seconds(forecast, link if num_nodes > 1 else "")
+
+
+def _on_gpus(job: Job, nodes: NodeModel, given: Namespace, *, gpu_is_here: bool) -> tuple[Job, NodeModel]:
+    """The job as this machine can measure it, and the nodes with GPUs."""
+    from hpctrain.collectives.group import Group
+    from hpctrain.comm.solo import Solo
+    from hpctrain.costs.links import GPU_LINKS, Links, link_of
+    from hpctrain.run.gpu import use_gpu
+
+    if job.model.engine == "numpy" or job.run.device == "cpu":
+        raise InputError(
+            "--gpu-link and --gpu-memory do not apply with model.engine=numpy or run.device=cpu: omit them"
+        )
+    if not gpu_is_here:
+        if not given.gpu_memory or job.parallel.strategy == "auto":
+            raise InputError(
+                "this machine has no GPU on which to time the model: plan on a node with one; or give --gpu-memory and "
+                "a parallel.strategy other than auto, for memory and bytes"
+            )
+        model = job.model.model_copy(update={"engine": job.model.engine.replace("cupy", "numpy")})
+        job = job.model_copy(update={"model": model, "run": job.run.model_copy(update={"device": "cpu"})})
+    link = link_of(given.gpu_link or _GPU_LINK, GPU_LINKS)
+    gpu = None if given.gpu_memory else use_gpu(job.model.engine, job.run.device, Group(Solo()))
+    memory = gpu.free_bytes() if gpu else given.gpu_memory * 1e9
+    is_staged = job.comm.device_path not in ("auto", "nccl")
+    return job, replace(nodes, inside=Links(link, link), gpu_bytes=memory, is_staged=is_staged)
 
 
 def _mesh(step: MeshStep) -> Iterator[str]:
@@ -162,7 +207,7 @@ def _memory(forecast: JobForecast) -> Iterator[str]:
         is_known = any(stage.activations for stage in memory)
         yield f"  From shapes alone: activations are {'a lower bound' if is_known else 'unknown'}."
     if max(its.total for its in memory) > forecast.free_bytes:
-        yield f"  TOO MUCH: this node has {size(forecast.free_bytes)} for each rank."
+        yield f"  TOO MUCH: {_holder(step)} has {size(forecast.free_bytes)} for each rank."
 
 
 def _traffic(job: Job, step: MeshStep) -> Iterator[str]:
@@ -259,7 +304,7 @@ def _verdict(asked: MeshStep, other: MeshStep, free_bytes: float) -> str:
     cuts = [axis for axis, degree in asked.mesh.axes.items() if axis != "data" and degree > 1]
     if needed > free_bytes:
         return (
-            f"Plain data parallel would need {size(needed)} for each rank, but this node has only "
+            f"Plain data parallel would need {size(needed)} for each rank, but {_holder(other)} has only "
             f"{size(free_bytes)}: keep {' and '.join(f'parallel.{axis}' for axis in cuts)}."
         )
     settings = " ".join(f"parallel.{axis}=1" for axis in cuts)
@@ -273,6 +318,10 @@ def _verdict(asked: MeshStep, other: MeshStep, free_bytes: float) -> str:
         f"Plain data parallel ({settings}) would {would}:\n"
         f"{part} takes {duration(there[part])} there, and {duration(here[part])} here."
     )
+
+
+def _holder(step: MeshStep) -> str:
+    return "a GPU" if step.strategy.on_gpus else "this node"
 
 
 def _stages(step: MeshStep) -> list[str]:

@@ -97,19 +97,27 @@ LINKS: Mapping[str, NamedLink] = {
 }
 """Links of one port of a node. For nodes with several ports, give the figures of all ports together."""
 
+GPU_LINKS: Mapping[str, NamedLink] = {
+    "pcie4": _named(16 * 16e9, 128 / 130, 10e-6, "PCIe 4.0, 16 lanes; assumed 10 us"),
+    "pcie5": _named(16 * 32e9, 128 / 130, 10e-6, "PCIe 5.0, 16 lanes; assumed 10 us"),
+    "nvlink3": _named(12 * 200e9, 1.0, 5e-6, "the 12 links of an A100; assumed 5 us"),
+    "nvlink4": _named(18 * 200e9, 1.0, 5e-6, "the 18 links of an H100; assumed 5 us"),
+}
+"""Links between the GPUs of a node: the nominal rates of one direction, which NCCL does not reach."""
+
 _FIGURES = re.compile(r"(?P<alpha>[\d.]+) *(?P<time>ns|us|ms) *, *(?P<rate>[\d.]+) *(?P<unit>[KMGT])(?P<kind>bit|B)/s")
 _SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3}
 _UNITS = {"K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 
 
-def link_of(text: str) -> Link:
+def link_of(text: str, named: Mapping[str, NamedLink] = LINKS) -> Link:
     """The link with this name, or with given values such as "2us,24GB/s" or "50us, 940Mbit/s" (headers are not
     subtracted).
 
     Raises SettingsError for anything else.
     """
-    if text in LINKS:
-        return LINKS[text].link
+    if text in named:
+        return named[text].link
     found = _FIGURES.fullmatch(text.strip())
     try:
         alpha, rate = (float(found[name]) for name in ("alpha", "rate")) if found else (0.0, 0.0)
@@ -117,7 +125,7 @@ def link_of(text: str) -> Link:
         found, rate = None, 0.0
     if found is None or not (1e-9 <= rate <= 1e15 and alpha <= 1e15):
         raise SettingsError(
-            f'unknown link "{text}"; available: {", ".join(LINKS)}, or give figures such as "2us,24GB/s"'
+            f'unknown link "{text}"; available: {", ".join(named)}, or give figures such as "2us,24GB/s"'
         )
     bits = 8 if found["kind"] == "B" else 1
     return Link(alpha * _SECONDS[found["time"]], 8 / (rate * _UNITS[found["unit"]] * bits))

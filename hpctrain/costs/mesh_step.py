@@ -14,7 +14,7 @@ import numpy as np
 
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.mesh_on_nodes import MeshOnNodes
-from hpctrain.costs.message_schedules import Step, borders, hierarchical, naive, pairwise
+from hpctrain.costs.message_schedules import Step, borders, hierarchical, naive, pairwise, ring
 from hpctrain.costs.strategy import Strategy
 from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, traffic_of
 from hpctrain.errors import SettingsError
@@ -306,7 +306,7 @@ class MeshStep:
         nodes, places = np.unique(ranks // self.ranks_per_node, return_inverse=True)
         sent, allocation = np.zeros((len(nodes), len(nodes))), self._on_nodes.allocation(ranks)
         for exchange in exchanges:
-            for step in _messages(exchange, allocation, self.sums_centrally):
+            for step in _messages(exchange, allocation, self.sums_centrally, self.strategy.on_gpus):
                 np.add.at(sent, (places[step.sources], places[step.dests]), step.num_bytes * step.times)
         distances = (nodes - nodes[0]).tolist()
         return {(distances[row], distances[column]): float(sent[row, column]) for row, column in np.argwhere(sent)}
@@ -352,13 +352,15 @@ class MeshStep:
     def _traffic_of_experts(self, ranks: Allocation) -> Traffic:
         """Traffic for the sum over ranks of "experts" of gradients that all of them have; each updates a part."""
         own = self.shared_bytes / (self._on_nodes.sharing[0] if self.shares_memory else 1)
-        return traffic_of(hierarchical(ranks.world_size, own, ranks.ranks_per_node), ranks) if own else Traffic()
+        return traffic_of(_sum(ranks, own, self.strategy.on_gpus), ranks) if own else Traffic()
 
     def _exchanging(self, exchanges: Iterable[LayerExchange]) -> float:
         """Seconds of these exchanges in sequence, each on the slowest ranks. Little of it overlaps with computing."""
         return sum(
             max(
-                self._seconds(_exchange_traffic(its, ranks, self.sums_centrally), ranks.ranks_per_node)
+                self._seconds(
+                    _exchange_traffic(its, ranks, self.sums_centrally, self.strategy.on_gpus), ranks.ranks_per_node
+                )
                 for ranks in self._on_nodes.allocations[its.axis]
             )
             for its in exchanges
@@ -372,7 +374,7 @@ class MeshStep:
         return sum(_seconds(link, load) for link, load in loads if load.steps)
 
 
-def _messages(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool) -> Iterable[Step]:
+def _messages(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool, on_gpus: bool) -> Iterable[Step]:
     """The message schedule for ranks that are distributed over nodes like this."""
     match exchange:
         case AllToAll():
@@ -381,14 +383,19 @@ def _messages(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool) 
             return borders(ranks.world_size, exchange.num_bytes)
         case Sum(axis="tensor") if sums_centrally:
             return naive(ranks.world_size, exchange.num_bytes)
-    return hierarchical(ranks.world_size, exchange.num_bytes, ranks.ranks_per_node)
+    return _sum(ranks, exchange.num_bytes, on_gpus)
+
+
+def _sum(ranks: Allocation, num_bytes: float, on_gpus: bool) -> Iterable[Step]:
+    size = ranks.world_size
+    return ring(size, num_bytes) if on_gpus else hierarchical(size, num_bytes, ranks.ranks_per_node)
 
 
 @lru_cache(maxsize=1024)
-def _exchange_traffic(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool) -> Traffic:
+def _exchange_traffic(exchange: LayerExchange, ranks: Allocation, sums_centrally: bool, on_gpus: bool) -> Traffic:
     if isinstance(exchange, AllToAll):
         return all_to_all(ranks, exchange.num_bytes / ranks.world_size)
-    return traffic_of(_messages(exchange, ranks, sums_centrally), ranks)
+    return traffic_of(_messages(exchange, ranks, sums_centrally, on_gpus), ranks)
 
 
 _strategy_traffic = lru_cache(maxsize=1024)(Strategy.traffic)  # each end of an interval asks again

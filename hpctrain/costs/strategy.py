@@ -56,6 +56,7 @@ class Strategy:
         sent_share: bytes sent for each byte of gradients, less than 1 with compression.
         overlaps: whether communication overlaps with computing.
         micro_batches: all_reduce: gradients of this number are added in one fixed order; 0: in any order.
+        on_gpus: whether ranks compute on GPUs, and so share no memory.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Strategy:
     sent_share: float = 1.0
     overlaps: bool = False
     micro_batches: int = 0
+    on_gpus: bool = False
 
     def __post_init__(self) -> None:
         for value, allowed, what in (
@@ -90,7 +92,7 @@ class Strategy:
         parts = [
             f"{field.name}={value}"
             for field in fields(self)
-            if field.name not in ("name", "gathers_once", "sent_share", "overlaps")
+            if field.name not in ("name", "gathers_once", "sent_share", "overlaps", "on_gpus")
             and (value := getattr(self, field.name)) != field.default
         ]
         parts += [f"sends {self.sent_share:.3g} times the gradients"] if self.sent_share != 1 else []
@@ -149,7 +151,7 @@ def _all_reduce(strategy: Strategy, allocation: Allocation, model_bytes: float) 
     num_bytes = strategy.sent_share * model_bytes
     if strategy.micro_batches:
         return _in_fixed_order(strategy.micro_batches, allocation, num_bytes)
-    if strategy.shard != "none" and allocation.num_nodes > 1:
+    if strategy.shard != "none" and (allocation.num_nodes > 1 or strategy.on_gpus):
         passes = _PASSES[strategy.shard] - strategy.gathers_once
         return traffic_of(ring_pass(allocation.world_size, num_bytes), allocation) * passes
     if strategy.algorithm == "naive":

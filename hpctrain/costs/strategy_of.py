@@ -34,9 +34,7 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
         raise SettingsError(f"no cost model supports {reason}")
     share, summable = _sent_share(parallel, job.training.dtype)
     shared = gradient_sync.startswith("node_shared")
-    # Other engines report gradients only when all are complete. Those of 16 bits are complete after the last pass.
-    in_time = job.model.engine == "torch" and (job.training.precision == "full" or job.training.accumulate == 1)
-    during_backward = several_nodes and in_time and gradient_sync.startswith(_DURING_BACKWARD)
+    during_backward = several_nodes and _has_early_gradients(job) and gradient_sync.startswith(_DURING_BACKWARD)
     summed, gathered = ("hierarchical", "gathered_by_nodes") if shared else (_algorithm(job), "gathered")
     return Strategy(
         parallel.strategy,
@@ -53,12 +51,19 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
 
 
 def planned_strategy(
-    job: Job, several_nodes: bool, on_gpus: bool, num_steps: int = 0, weight_bytes: float = inf
+    job: Job,
+    several_nodes: bool,
+    on_gpus: bool,
+    num_steps: int = 0,
+    weight_bytes: float = inf,
+    *,
+    is_staged: bool = False,
 ) -> tuple[Strategy, bool]:
     """The strategy of a job that has not run yet, and whether ranks of a node will have one copy of the weights.
 
     Ranks that compute on GPUs have none. A strategy that the cost model does not cover counts as a plain all-reduce.
     Intervals that grow (parallel.sync_growth) count as their mean over `num_steps`. `weight_bytes`: of a rank.
+    `is_staged`: whether the arrays of GPUs go through MPI.
     """
     parallel, training = job.parallel, job.training
     shares_memory = (
@@ -70,15 +75,26 @@ def planned_strategy(
         and not on_gpus
     )
     if training.reproducible:
-        return Strategy("all_reduce", micro_batches=training.micro_batches), shares_memory
+        return Strategy("all_reduce", micro_batches=training.micro_batches, on_gpus=on_gpus), shares_memory
     if _why_not_known(job):
-        return Strategy("all_reduce"), shares_memory
+        return Strategy("all_reduce", "ring" if on_gpus else "hierarchical", on_gpus=on_gpus), shares_memory
     is_replicated = parallel.strategy == "all_reduce" and parallel.shard == parallel.compression == "none"
     on_host = f"all_reduce ({job.comm.algorithm})" if is_replicated and not on_gpus else ""
     found = strategy_of(job, "node_shared" if shares_memory else on_host, several_nodes)
+    if on_gpus:
+        is_early = parallel.strategy == "all_reduce" and parallel.compression == "none" and _has_early_gradients(job)
+        algorithm = "gathered" if found.algorithm == "gathered" else "ring"
+        found = replace(
+            found, algorithm=algorithm, overlaps=found.overlaps or (is_early and not is_staged), on_gpus=True
+        )
     if weight_bytes <= SMALLEST_BYTES and not parallel.overlap:
         found = replace(found, overlaps=False)  # a single bucket is full only when backward ends
     return replace(found, sync_every=_mean_interval(parallel, num_steps)), shares_memory
+
+
+def _has_early_gradients(job: Job) -> bool:
+    """Other engines report gradients only when all are complete. Those of 16 bits are complete after the last pass."""
+    return job.model.engine == "torch" and (job.training.precision == "full" or job.training.accumulate == 1)
 
 
 def _mean_interval(parallel: Parallel, num_steps: int) -> int:

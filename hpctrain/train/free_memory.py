@@ -60,33 +60,23 @@ class Room:
         return ""
 
 
-def free_bytes(engine: str, device: str, ranks_per_node: int) -> float:
-    """Free memory for one rank: its equal share of the device that the job computes on; inf if unknown."""
-    if not (num_gpus := num_gpus_of(engine, device)):
-        by_limits = min(left_by_ulimit(resource.RLIMIT_AS), left_by_ulimit(resource.RLIMIT_DATA))
-        return _COUNTED_SHARE * min(free_memory() / ranks_per_node, by_limits)
+def free_bytes(ranks_per_node: int, gpu_bytes: float = 0.0) -> float:
+    """What one rank may plan with: of `gpu_bytes`, or else of its equal share of host memory; inf if unknown."""
+    by_limits = min(left_by_ulimit(resource.RLIMIT_AS), left_by_ulimit(resource.RLIMIT_DATA))
+    return _COUNTED_SHARE * (gpu_bytes or min(free_memory() / ranks_per_node, by_limits))
+
+
+def has_gpu(engine: str, device: str) -> bool:
+    """Whether a job with this `model.engine` and `run.device` computes on a GPU of this node."""
     if engine == "cupy":
         import cupy
 
-        return _of_gpu(cupy.cuda.runtime.memGetInfo()[0], num_gpus, ranks_per_node)
-    import torch
-
-    return _of_gpu(torch.cuda.mem_get_info()[0], num_gpus, ranks_per_node)
-
-
-def num_gpus_of(engine: str, device: str) -> int:
-    """Number of GPUs of this node that a job with this `model.engine` and `run.device` uses; 0 on the CPU."""
-    if engine == "cupy":
-        import cupy
-
-        num_gpus: int = cupy.cuda.runtime.getDeviceCount()
-        return num_gpus
+        try:
+            return bool(cupy.cuda.runtime.getDeviceCount())
+        except cupy.cuda.runtime.CUDARuntimeError:
+            return False
     if engine == "torch" and device != "cpu":
         import torch
 
-        return torch.cuda.device_count() if torch.cuda.is_available() else 0
-    return 0
-
-
-def _of_gpu(num_bytes: int, num_gpus: int, ranks_per_node: int) -> float:
-    return _COUNTED_SHARE * num_bytes / -(-ranks_per_node // num_gpus)
+        return torch.cuda.is_available()
+    return False

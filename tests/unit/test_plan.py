@@ -29,6 +29,22 @@ def plan(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, list[
     return {name: rest[0].split() if rest else [] for name, *rest in rows}
 
 
+def test_gpus_are_planned_on_a_machine_without_one(capsys: pytest.CaptureFixture[str]) -> None:
+    job = (*MLP, "model.engine=torch", "run.device=cuda", "--ranks", "4", "--gpu-memory", "80")
+    rows = plan(capsys, *job)
+    assert "a GPU with 80 GB for each rank, linked by pcie4 in a node" in rows
+    assert rows["weights"] == size(4 * 7510).split()  # no rank shares them
+    assert rows["gradients of weights, inside a node"] == size(2 * 3 * 7510).split()  # a ring
+    assert any(name.startswith("no forecast of the time") for name in rows)
+    rows = plan(capsys, *job, "parallel.shard=parameters")
+    assert rows["weights"] == size(7510).split()
+    assert rows["gradients of weights, inside a node"] == size(3 * 3 * 7510).split()
+    refusals = {"parallel.strategy=auto": "has no GPU", "run.device=cpu": "do not apply", "--gpu-link=usb": "nvlink4"}
+    for wrong, message in refusals.items():
+        assert main([*job, wrong]) == 2
+        assert message in capsys.readouterr().err
+
+
 def test_a_pipeline_on_two_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     """Blocks: flatten and linear (6,500 weights) on one node; ReLU, dropout and linear (1,010) on the other."""
     rows = plan(capsys, *MLP, *SPLIT, "--ranks", "4", "--nodes", "2")

@@ -18,6 +18,7 @@ from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
+from hpctrain.run.gpu import use_gpu
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
@@ -27,7 +28,6 @@ from hpctrain.train.forecast.step_forecast import forecast, num_steps
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.strategy_candidates import Candidates, in_words, is_exact
 from hpctrain.train.forecast.workload import Workload
-from hpctrain.train.free_memory import free_bytes, num_gpus_of
 
 _CLOSE = 0.05  # fraction of a step: with less to gain, no other mesh is considered
 _MOST_LONGER = 1.1  # factor of the shortest step, above which no simpler one is taken, however uncertain it is
@@ -201,8 +201,8 @@ def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None =
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
     group = workload.group
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    nodes = time_nodes(group, num_gpus_of(job.model.engine, job.run.device))
-    free = min(group.comm.gather_objects(free_bytes(job.model.engine, job.run.device, group.local_size)))
+    nodes = time_nodes(group, use_gpu(job.model.engine, job.run.device, group))
+    free = min(group.comm.gather_objects(nodes.free_bytes()))
 
     def find() -> StrategyChoice:
         return choose(job, group.size, nodes, TimedBlocks(job, workload, free, size_check), free)
@@ -214,7 +214,7 @@ def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None =
 
 def choose_alone(job: Job, workload: Workload, num_ranks: int, nodes: NodeModel) -> StrategyChoice:
     """The choice for `num_ranks` ranks, based on measurements of this process alone."""
-    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
+    free = nodes.free_bytes()
     num_samples = -(-(job.training.batch_per_rank * num_ranks or job.training.batch_size) // num_ranks)
     size_check = timing_check(job, workload.train, num_ranks, nodes.ranks_per_node, num_samples)
     try:

@@ -23,7 +23,7 @@ from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.parallel.plan import Plan
 from hpctrain.train.forecast.size_forecast import LeastMemory, least_memory, memory_alone
 from hpctrain.train.forecast.workload import SampleSizes
-from hpctrain.train.free_memory import Room, num_gpus_of
+from hpctrain.train.free_memory import Room, has_gpu
 
 _OF_MODEL = ("model.hidden", "model.channels", "model.kernel_size", "model.layers", "model.width", "model.experts")
 _OF_SAMPLES = ("data.context", "data.grid", "data.categories")
@@ -70,7 +70,7 @@ def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: M
     # A GPU reports its own shortage at once. Only torch creates the weights in host memory.
     if job.model.engine == "cupy":
         return ""
-    if need.total > room.rank_bytes and num_gpus_of(job.model.engine, job.run.device):
+    if need.total > room.rank_bytes and has_gpu(job.model.engine, job.run.device):
         need = LeastMemory(need.weights)
     if need.total <= room.rank_bytes:
         return ""
@@ -145,16 +145,28 @@ def explained(error: BaseException, job: Job, rank: int | None = None) -> BaseEx
     if isinstance(error, HpctrainError) or not is_out_of_memory(error):
         return error
     who = "this process" if rank is None else f"rank {rank} on {socket.gethostname()}"
+    is_gpu = type(error).__name__ == "OutOfMemoryError"  # of torch and of CuPy
+    who = f"the GPU of {who}" if is_gpu else who
     detail = f" ({text})" if (text := str(error).strip().partition("\n")[0]) else ""
     samples = f", the samples ({values})" if not job.has_task and (values := _values(job, *_OF_SAMPLES)) else ""
     shortage = MemoryShortage(
         f"{who} is out of memory{detail}. Make the model ({_model_settings(job)}){samples} or the batch "
         f"({_values(job, _batch_setting(job))}) smaller, use more micro-batches "
         f"({_micro_batch_setting(job, job.parallel.pipeline)}), or {_DIVIDE.replace(' it ', ' the model ')}"
-        f"{Room.limit_in_words()}"
+        f"{_gpu_advice(job) if is_gpu else Room.limit_in_words()}"
     )
     shortage.__cause__ = error
     return shortage
+
+
+def _gpu_advice(job: Job) -> str:
+    training, is_torch = job.training, job.model.engine == "torch"
+    helps = {
+        "training.precision=bf16_mixed": is_torch and training.precision == "full" and training.dtype == "float32",
+        "training.checkpoint_activations=true": is_torch and not training.checkpoint_activations,
+    }
+    settings = " or ".join(setting for setting, is_possible in helps.items() if is_possible)
+    return f". Activations need less with {settings}" * bool(settings) + ". Start only one rank for each GPU"
 
 
 def _least_optimizer(job: Job) -> Optimizer:

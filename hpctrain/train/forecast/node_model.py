@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -11,6 +12,7 @@ from statistics import median
 
 import numpy as np
 
+from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.tuning import Tuning
@@ -21,8 +23,11 @@ from hpctrain.launch.host import boot_id, cpu_model
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.partners import steps_to_reach
 from hpctrain.layout.segments import segments
+from hpctrain.run.gpu import Gpu
+from hpctrain.train.free_memory import free_bytes
 
 _LONG_BYTES = 1 << 21  # some networks carry the first few hundred kB faster than what follows
+_LONG_GPU_BYTES = 1 << 24  # about a bucket; the time of less is mostly latency
 _SECONDS = 0.2  # approximate time for each measurement, unless the minimum number of repetitions takes longer
 _FEWEST_TIMES, _MOST_TIMES = 4, 20  # repetitions after the first, which sets up connections
 _WIDTH, _PRODUCTS = 256, 25  # size and number of products of matrices that fit into the caches
@@ -40,6 +45,8 @@ class NodeModel:
         spread: repeated timings of ranks that compute at the same time gave at least and at most this many times the
             time that follows from `ranks_at_once`.
         on_one_machine: whether there are several, which are containers on one machine and share its cores.
+        gpu_bytes: free memory of a rank on its GPU; 0 if ranks compute on CPUs. Links are then those between GPUs.
+        is_staged: whether arrays of GPUs go through MPI, not NCCL.
     """
 
     ranks_per_node: int
@@ -48,6 +55,12 @@ class NodeModel:
     ranks_at_once: float = inf
     spread: tuple[float, float] = (1.0, 1.0)
     on_one_machine: bool = False
+    gpu_bytes: float = 0.0
+    is_staged: bool = False
+
+    def free_bytes(self) -> float:
+        """The memory that a rank may plan with, on the device that it computes on."""
+        return free_bytes(self.ranks_per_node, self.gpu_bytes)
 
     @cached_property
     def links(self) -> Links:
@@ -64,11 +77,13 @@ class NodeModel:
         return self.between if len(nodes) > 1 or inside is None else inside
 
 
-def time_nodes(group: Group, num_gpus: int = 0) -> NodeModel:
+def time_nodes(group: Group, gpu: Gpu | None = None) -> NodeModel:
     """The nodes of a group, measured on the node of rank 0. All ranks.
 
-    `num_gpus`: of a node, if ranks compute on GPUs.
+    `gpu`: of this rank, if it computes on one.
     """
+    if gpu:
+        return _time_gpus(group, gpu)
     between, inside = time_link(group), None
     if group.num_nodes > 1:
         between = replace(between, overhead=_time_overhead(group, between.seconds(OVERHEAD_BYTES)))
@@ -76,11 +91,39 @@ def time_nodes(group: Group, num_gpus: int = 0) -> NodeModel:
     if node.size > 1:
         inside = Links(between if group.num_nodes == 1 else time_link(node), _time_memory(node))
     node.close()
-    if num_gpus:
-        return NodeModel(group.local_size, between, inside, num_gpus)
     kernels = {*group.comm.gather_objects(boot_id())}
     on_one_machine = group.num_nodes > 1 and len(kernels) == 1 and "" not in kernels
     return NodeModel(group.local_size, between, inside, *_ranks_at_once(group), on_one_machine)
+
+
+def _time_gpus(group: Group, gpu: Gpu) -> NodeModel:
+    """With the path that gradients will take."""
+    between = inside = _time_ring(group, gpu)
+    if group.num_nodes > 1:
+        node = group.split(group.node)
+        inside = _time_ring(node, gpu)
+        node.close()
+    sharing = max(Counter(group.node_comm.gather_objects(gpu.identity())).values())
+    return NodeModel(
+        group.local_size,
+        between,
+        Links(inside, inside),
+        group.local_size / sharing,
+        gpu_bytes=gpu.free_bytes() / sharing,
+        is_staged=group.transport(gpu.zeros(1)) is None,
+    )
+
+
+def _time_ring(group: Group, gpu: Gpu) -> Link:
+    """The link with which a ring takes as long as the group's all-reduce, which may use several links at once."""
+
+    def add_up(num_bytes: int) -> Callable[[], None]:
+        array = gpu.zeros(num_bytes // 4)
+        return lambda: library_of(array).ready(group.all_reduce_async(array, compare=False).wait())
+
+    short, long = (_time(group, add_up(num_bytes)) for num_bytes in (4, _LONG_GPU_BYTES))
+    steps = max(2 * (group.size - 1), 1)
+    return _link(short, long, steps, steps * _LONG_GPU_BYTES / group.size)
 
 
 def time_link(ring: Group) -> Link:

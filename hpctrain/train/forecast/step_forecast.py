@@ -22,6 +22,7 @@ from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, build_stage
 from hpctrain.parallel.plan import Plan
+from hpctrain.run.gpu import use_gpu
 from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
 from hpctrain.schedules.schedule import Schedule
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
@@ -31,7 +32,6 @@ from hpctrain.train.forecast.pipeline_stages import ModelTimings, largest_micro_
 from hpctrain.train.forecast.size_forecast import costs_of_shapes
 from hpctrain.train.forecast.step_overhead import measure_overhead
 from hpctrain.train.forecast.workload import Workload
-from hpctrain.train.free_memory import free_bytes, num_gpus_of
 
 
 def forecast(
@@ -51,8 +51,10 @@ def forecast(
     """
     several_nodes = mesh.size > nodes.ranks_per_node
     weight_bytes = sum(its.weight_bytes for its in costs)
-    on_gpus = num_gpus_of(job.model.engine, job.run.device) > 0
-    strategy, shares_memory = planned_strategy(job, several_nodes, on_gpus, num_steps, weight_bytes)
+    on_gpus = nodes.gpu_bytes > 0
+    strategy, shares_memory = planned_strategy(
+        job, several_nodes, on_gpus, num_steps, weight_bytes, is_staged=nodes.is_staged
+    )
     return MeshStep(
         mesh,
         nodes.ranks_per_node,
@@ -78,8 +80,8 @@ def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
     replicas = axes["data"] * axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, axes["pipeline"])
     num_samples = min(largest_micro_batch(job.training, replicas, schedule), len(workload.train))
-    nodes = time_nodes(world, num_gpus_of(job.model.engine, job.run.device))
-    memory = min(world.comm.gather_objects(free_bytes(job.model.engine, job.run.device, world.local_size)))
+    nodes = time_nodes(world, use_gpu(job.model.engine, job.run.device, world))
+    memory = min(world.comm.gather_objects(nodes.free_bytes()))
 
     def find() -> ModelTimings | None:
         if world.rank:
@@ -208,7 +210,7 @@ def _from_shapes(
     num_weights = blocks.num_weights if blocks else [model.trained // (num_chunks * mesh.axes["tensor"])] * num_chunks
     num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     costs = costs_of_shapes(job.training, job.optimizer, mesh, model, num_weights, num_samples)
-    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
+    free = nodes.free_bytes()
     starts: Sequence[int] = range(1, num_chunks)
     if blocks and num_chunks > 1:
         cut = job.parallel.cut
@@ -225,7 +227,7 @@ def _timed(
     job: Job, workload: Workload, mesh: Mesh, nodes: NodeModel, schedule: Schedule, blocks: Blocks
 ) -> JobForecast:
     num_ranks, stages, batch_size = mesh.size, mesh.axes["pipeline"], job.training.batch_size
-    free = free_bytes(job.model.engine, job.run.device, nodes.ranks_per_node)
+    free = nodes.free_bytes()
     steps = num_steps(workload, batch_size)
     num_samples = largest_micro_batch(job.training, mesh.axes["data"] * mesh.axes["experts"], schedule)
     if mesh.axes["data"] == num_ranks:

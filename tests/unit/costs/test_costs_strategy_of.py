@@ -62,7 +62,8 @@ def test_gradients_travel_while_backward_runs_unless_an_algorithm_is_named() -> 
     ("settings", "on_gpus", "overlaps"),
     [
         ([], False, True),
-        ([], True, False),
+        ([], True, True),
+        (["parallel.shard=optimizer"], True, True),
         (["training.accumulate=2"], False, False),
         (["comm.algorithm=ring"], False, False),
         (["parallel.shard=optimizer"], False, False),

@@ -118,6 +118,17 @@ def test_only_a_failed_allocation_is_explained() -> None:
         assert explained(other, job) is other
 
 
+def test_the_advice_for_a_gpu_names_what_the_job_does_not_use_yet() -> None:
+    import torch
+
+    job = load_job(None, ["training.checkpoint_activations=true"])
+    message = str(explained(torch.cuda.OutOfMemoryError("CUDA out of memory"), job, 3))
+    assert message.startswith("the GPU of rank 3 on ")
+    assert message.endswith(
+        "Activations need less with training.precision=bf16_mixed. Start only one rank for each GPU"
+    )
+
+
 CALLS: list[str] = []
 
 
