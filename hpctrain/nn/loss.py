@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import prod
 from typing import Any
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
 from hpctrain.nn.tensor_axis import TensorAxis
+
+Scalar = Any
+"""A float; for CuPy a 0-D array, so that the host does not wait for the GPU before the backward pass."""
 
 
 @dataclass(frozen=True)
@@ -21,16 +26,18 @@ class Loss:
             takes that library first, and returns the gradient with respect to the outputs after the summed loss.
         metrics: "loss" first.
         class_weights: if the loss is a weighted mean, a `ClassWeights` of `train/engines/build_loss.py`.
+        check_targets: raises DataError for wrong ones; it gets them while they are in host memory.
     """
 
     function: Callable[..., Sequence[Any]]
     metrics: tuple[str, ...] = ("loss",)
     class_weights: Any = None
+    check_targets: Callable[[Any], None] = lambda targets: None
 
 
 def cross_entropy(
     xp: ArrayModule, logits: Array, targets: Array, label_smoothing: float = 0.0, weights: Array | None = None
-) -> tuple[float, Array, float]:
+) -> tuple[Scalar, Array, Scalar]:
     """Softmax cross-entropy, finite for all finite logits; a sample with several positions counts with their mean.
 
     Args:
@@ -54,18 +61,18 @@ def cross_entropy(
     totals = gradient.sum(axis=1, keepdims=True)
     losses = xp.log(totals[:, 0]) - shifted[rows, targets]
     gradient /= totals
-    num_correct = int((logits.argmax(axis=1) == targets).sum())
+    num_correct = as_scalar((logits.argmax(axis=1) == targets).sum())
     if weights is not None:
         wanted, mass = weighted_targets(xp.arange(shape[-1]), targets, weights, label_smoothing)
         loss = (mass * xp.log(totals[:, 0]) - (wanted * shifted).sum(axis=1)).sum(dtype="float64")
         gradient = (gradient * mass[:, None] - wanted) / positions
-        return float(loss) / positions, gradient.reshape(shape), num_correct / positions
+        return as_scalar(loss) / positions, gradient.reshape(shape), num_correct / positions
     gradient[rows, targets] -= 1 - label_smoothing
     if label_smoothing:
         losses += label_smoothing * (shifted[rows, targets] - shifted.mean(axis=1))
         gradient -= label_smoothing / shape[-1]
     gradient /= positions
-    return float(losses.sum(dtype="float64")) / positions, gradient.reshape(shape), num_correct / positions
+    return as_scalar(losses.sum(dtype="float64")) / positions, gradient.reshape(shape), num_correct / positions
 
 
 def weighted_targets(classes: Any, targets: Any, weights: Any, label_smoothing: float) -> tuple[Any, Any]:
@@ -99,7 +106,7 @@ def split_cross_entropy(
     classes: SplitClasses,
     label_smoothing: float = 0.0,
     weights: Array | None = None,
-) -> tuple[float, Array, float]:
+) -> tuple[Scalar, Array, Scalar]:
     """`cross_entropy` for logits whose classes are divided among ranks: no rank ever has the logits of all classes.
 
     For each row ranks exchange four numbers in one message: their largest logit, the sum of exponentials relative to
@@ -138,21 +145,21 @@ def split_cross_entropy(
     totals = (sums * xp.exp(maxima - maximum[:, None])).sum(axis=1)
     losses = xp.log(totals) + maximum - of_target.sum(axis=1)
     gradient *= (xp.exp(largest - maximum) / totals).astype(gradient.dtype)[:, None]
-    num_correct = int((first[rows, maxima.argmax(axis=1)] == targets).sum())
+    num_correct = as_scalar((first[rows, maxima.argmax(axis=1)] == targets).sum())
     if weights is not None:
         loss = (mass * (xp.log(totals) + maximum) - of_target.sum(axis=1)).sum()
         gradient = (gradient * mass[:, None] - wanted) / positions
-        return float(loss) / positions, gradient.reshape(shape), num_correct / positions
+        return as_scalar(loss) / positions, gradient.reshape(shape), num_correct / positions
     gradient[rows, places] -= is_here.astype(gradient.dtype) * (1 - label_smoothing)
     if label_smoothing:
         gradient -= label_smoothing / classes.number
     gradient /= positions
-    return float(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
+    return as_scalar(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
 
 
 def binary_cross_entropy(
-    xp: ArrayModule, logits: Array, targets: Array, weights: Array | None = None
-) -> tuple[float, Array, float]:
+    xp: ArrayModule, logits: Array, targets: Array, weights: Array | None = None, *, check: bool = True
+) -> tuple[Scalar, Array, Scalar]:
     """The cross-entropy of a sigmoid for each label, averaged over the labels of a sample.
 
     `logits` and `targets` are (n, labels); `weights`, (labels,), is torch's `pos_weight`. Returns the same as
@@ -160,13 +167,14 @@ def binary_cross_entropy(
     """
     if logits.shape != targets.shape:
         raise ModelError(f"the model's outputs have shape {logits.shape} and the targets {targets.shape}")
-    check_binary(targets)
+    if check:
+        check_binary(targets)
     ones, zeros, num_labels = targets if weights is None else targets * weights, 1 - targets, logits.shape[1]
     common = xp.log1p(xp.exp(-abs(logits)))
     losses = ones * (xp.maximum(-logits, 0) + common) + zeros * (xp.maximum(logits, 0) + common)
     gradient = ((xp.tanh(logits * 0.5) * 0.5 + 0.5) * (ones + zeros) - ones) / num_labels
-    num_correct = int(((logits > 0) == (targets > 0.5)).sum())
-    return float(losses.sum(dtype="float64")) / num_labels, gradient, num_correct / num_labels
+    num_correct = as_scalar(((logits > 0) == (targets > 0.5)).sum())
+    return as_scalar(losses.sum(dtype="float64")) / num_labels, gradient, num_correct / num_labels
 
 
 def check_binary(targets: Any) -> None:
@@ -178,7 +186,7 @@ def check_binary(targets: Any) -> None:
         )
 
 
-def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float, Array, None]:
+def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, None]:
     """The squared error, averaged over the outputs of a sample and summed over samples.
 
     Args:
@@ -196,11 +204,11 @@ def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple
         raise ModelError(f"the model's outputs have shape {outputs.shape} and the targets {targets.shape}")
     difference = outputs - targets
     num_outputs = outputs.shape[1]
-    loss = float(xp.square(difference).sum(dtype="float64")) / num_outputs
+    loss = as_scalar(xp.square(difference).sum(dtype="float64")) / num_outputs
     return loss, difference * (2 / num_outputs), None
 
 
-def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float, Array, float]:
+def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, Scalar]:
     """The squared error of `mean_squared_error`, and a relative error that does not depend on units.
 
     Outputs and targets are (n, outputs), of one dtype.
@@ -210,10 +218,10 @@ def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[flo
     """
     loss, gradient, _ = mean_squared_error(xp, outputs, targets)
     distances, lengths = (xp.sqrt(xp.square(its).sum(axis=1)) for its in (outputs - targets, targets))
-    return loss, gradient, float((distances / (lengths + (lengths == 0))).sum(dtype="float64"))
+    return loss, gradient, as_scalar((distances / (lengths + (lengths == 0))).sum(dtype="float64"))
 
 
-def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float, Array, float, float, float]:
+def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, Scalar, Scalar, Scalar]:
     """The sum of the losses of the three models in `hpctrain.nn.adversarial`.
 
     `outputs` are theirs, (n, 3 + 2 classes), and `targets` the numbers of the classes, (n,).
@@ -233,14 +241,16 @@ def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[float,
     gradient[:, :3] = signs * (xp.tanh(signed * 0.5) * 0.5 + 0.5)
     of_real, of_drawn = outputs[:, 3 : 3 + num_classes], outputs[:, 3 + num_classes :]
     loss, gradient[:, 3 : 3 + num_classes], num_right = cross_entropy(xp, of_real, targets)
-    loss += float(losses.sum(dtype="float64"))
-    num_as_asked = int((of_drawn.argmax(axis=1) == targets).sum())
-    return loss, gradient, num_as_asked, num_right, float(losses[:, 2].sum(dtype="float64"))
+    loss += as_scalar(losses.sum(dtype="float64"))
+    num_as_asked = as_scalar((of_drawn.argmax(axis=1) == targets).sum())
+    return loss, gradient, num_as_asked, num_right, as_scalar(losses[:, 2].sum(dtype="float64"))
 
 
 LOSSES: Mapping[str, Loss] = {
     "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
-    "binary_cross_entropy": Loss(binary_cross_entropy, ("loss", "accuracy")),
+    "binary_cross_entropy": Loss(
+        partial(binary_cross_entropy, check=False), ("loss", "accuracy"), check_targets=check_binary
+    ),
     "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
     "mse": Loss(mean_squared_error),
     "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),

@@ -32,7 +32,6 @@ def binary_cross_entropy(
     outputs: torch.Tensor, targets: torch.Tensor, weights: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """`hpctrain.nn.loss.binary_cross_entropy`, without the gradient."""
-    check_binary(targets)
     logits, num_labels = outputs.reshape(targets.shape), targets.shape[1]
     summed = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum", pos_weight=weights)
     return summed / num_labels, ((logits.detach() > 0) == (targets > 0.5)).sum(dtype=torch.float64) / num_labels
@@ -66,7 +65,7 @@ def adversarial(outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Ten
 
 LOSSES: Mapping[str, Loss] = {
     "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
-    "binary_cross_entropy": Loss(binary_cross_entropy, ("loss", "accuracy")),
+    "binary_cross_entropy": Loss(binary_cross_entropy, ("loss", "accuracy"), check_targets=check_binary),
     "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
     "mse": Loss(mean_squared_error),
     "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.errors import ModelError
 
 _RECORDED = ("step", "epoch")  # in every line anyway
 _RESERVED = ("seconds", "samples_per_second", "bytes_sent")
 
 
-def as_numbers(caller: str, values: Mapping[str, Any]) -> dict[str, float]:
+def as_scalars(caller: str, values: Mapping[str, Any]) -> dict[str, Any]:
     """Raises ModelError for a value that is not one number, or a name that metrics.jsonl uses for something else."""
     numbers = {}
     for name, value in values.items():
@@ -20,7 +21,7 @@ def as_numbers(caller: str, values: Mapping[str, Any]) -> dict[str, float]:
         try:
             if isinstance(value, str | bytes):
                 raise TypeError
-            numbers[name] = float(value.item() if hasattr(value, "item") else value)
+            numbers[name] = as_scalar(value)
         except (TypeError, ValueError, RuntimeError):
             shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
             raise ModelError(

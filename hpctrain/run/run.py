@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import cached_property
+from math import isnan
 from os import PathLike, fspath
 from pathlib import Path
 from types import TracebackType
@@ -19,6 +20,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
+from hpctrain.arrays.host_transfers import read_scalars
+from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.storage import Location
 from hpctrain.collectives.group import Group
@@ -32,14 +35,16 @@ from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
 from hpctrain.launch.world import World, joined_world
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_checkpoint
 from hpctrain.run.device import describe_device, use_torch_device
+from hpctrain.run.gpu import Gpu, use_gpu
 from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.loader import RunLoader, batch_source
-from hpctrain.run.logged_values import as_numbers
+from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.build import reporters_of
 from hpctrain.run.reporters.exports import check_installed
@@ -117,9 +122,12 @@ class Run:
         self.final: dict[str, float] = {}
         self.summary: dict[str, Any] = {}
         self.wants_checkpoint = self.wants_end = False
+        self._gpu: Gpu | None = None
+        self._device_path = ""
         self._is_script = True
         self._loop: ScriptLoop | None = None
         self._notes: list[str] = []  # for the header
+        self._divisors: Any = 0.0  # the sum of those of `mean`: NaN after invalid weights on a GPU
         self._record: Mapping[str, Any] = {}
         self._until_the_end = ExitStack()
 
@@ -234,6 +242,7 @@ class Run:
         """The device of this rank, which is the current one: its GPU, or else the CPU."""
         import torch
 
+        self.compute_with("torch")
         return torch.device(use_torch_device(self.settings.run.device, self.world))
 
     def track(self, **objects: Any) -> None:
@@ -297,7 +306,10 @@ class Run:
         """
         from hpctrain.run.torch_mean import global_mean
 
-        return global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
+        mean, divisor = global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
+        if weights is not None:
+            self._divisors = self._divisors + divisor
+        return mean
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
@@ -317,11 +329,21 @@ class Run:
         """
         if len(values) > MOST_VALUES:
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
-        self._script_loop("step").step(as_numbers("run.step()", values))
+        self._script_loop("step").step(self._read("run.step()", values))
+
+    def _read(self, caller: str, values: Mapping[str, Any]) -> dict[str, float]:
+        """With one wait for a GPU. Raises ModelError."""
+        scalars = as_scalars(caller, values)
+        self.timer.learning_rate, *numbers = read_scalars([self.timer.learning_rate, *scalars.values()])
+        if any(map(isnan, numbers)) and isnan(self._divisors):
+            raise ModelError(
+                "run.mean() got weights that are negative or not finite: pass finite weights of at least 0"
+            )
+        return dict(zip(scalars, numbers, strict=True))
 
     def log(self, **values: Any) -> None:
         """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it."""
-        numbers = as_numbers("run.log()", values)
+        numbers = self._read("run.log()", values)
         named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
         if self._loop:
             self.begin(self._loop.info())
@@ -333,7 +355,7 @@ class Run:
             loss=named.pop("test_loss", None),
             accuracy=named.pop("test_accuracy", None),
             samples=0,
-            seconds=sum(self.timer.end_step().values()),  # it does not belong to the next step
+            seconds=self.timer.restart(),
             more=named,
         )
         self.report(lambda reporter: reporter.on_evaluate(record))
@@ -372,6 +394,19 @@ class Run:
         """The time to the first step."""
         return self.session.world.startup
 
+    def compute_with(self, engine: str) -> None:
+        """If this library computes on a GPU, make that the current one, and report its times and memory."""
+        if self._gpu is None and (gpu := use_gpu(engine, self.settings.run.device, self.world)):
+            self._gpu = gpu
+            self._until_the_end.enter_context(self.timer.following(gpu))
+
+    def find_device_path(self, synchronizer: Synchronizer) -> None:
+        """For the header: how the arrays of a model on GPUs travel, on its longest axis. All ranks."""
+        on_gpu = self._gpu and all(gpu_arrays_of(bucket.weights) for bucket in synchronizer.trainable.buckets)
+        axis = max(synchronizer.plan.axes.values(), key=lambda group: group.size)
+        if all(self.world.comm.gather_objects(bool(on_gpu))) and self._gpu and axis.size > 1:
+            self._device_path = f", path: {axis.describe_path(self._gpu.zeros(1))}"
+
     @property
     def device_name(self) -> str:
         """For the header."""
@@ -380,7 +415,7 @@ class Run:
     @property
     def learning_rate(self) -> float:
         """That of the last step of the first tracked optimizer; nan if there is none."""
-        return self.timer.learning_rate
+        return float(self.timer.learning_rate)
 
     def describe(self, record: Mapping[str, Any]) -> None:
         """Write job.json with this content, and environment.json. From now on a failure is this run's. All ranks."""
@@ -395,7 +430,8 @@ class Run:
         """Show the header, unless that is done. Any rank."""
         if self.info:
             return
-        info = self.info = replace(info, notes=(*self.session.world.notes, *info.notes, *self._notes))
+        notes = (*self.session.world.notes, *info.notes, *self._notes)
+        info = self.info = replace(info, device=info.device + self._device_path, notes=notes)
         if self.world.rank == 0:
             write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
@@ -421,7 +457,7 @@ class Run:
         location = self.saver.save(self.num_steps, with_tracked, snapshots())
         self.wants_checkpoint = False
         self.report(lambda reporter: reporter.on_checkpoint(self.num_steps, location))
-        self.timer.end_step()  # time of the checkpoint does not belong to the next step
+        self.timer.restart()  # time of the checkpoint does not belong to the next step
         return location
 
     def note_stop(self) -> None:
@@ -436,6 +472,7 @@ class Run:
         """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
         group, info = self.world, self.info
         assert info, "begin comes first"
+        gpu_peaks = group.comm.gather_objects(self._gpu.peak_bytes() if self._gpu else 0)
         summary = {
             "status": status,
             "world_size": group.size,
@@ -449,6 +486,7 @@ class Run:
             "final": self.final,
             **({"best": self.best.summary()} if self.best else {}),
             **self.statistics.totals(group),
+            **({"peak_gpu_bytes": gpu_peaks} if any(gpu_peaks) else {}),
             "startup_seconds": info.startup_seconds,
             "startup_breakdown_seconds": info.startup_breakdown_seconds,
             "startup_slowest_seconds": info.startup_slowest_seconds,

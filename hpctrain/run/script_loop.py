@@ -133,7 +133,9 @@ class ScriptLoop:
         if not self._has_stepped:
             self.run.tracked.restore_generators()
             self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self._synchronizers()))
-        self.run.timer.end_step()
+            for synchronizer in self._synchronizers()[:1]:
+                self.run.find_device_path(synchronizer)
+        self.run.timer.restart()
 
     # Epochs and batches
 
@@ -179,7 +181,7 @@ class ScriptLoop:
             self._keep_best()
 
     def _begin_work(self) -> None:
-        self.run.timer.end_step()
+        self.run.timer.restart()
         if not self._has_stepped:
             self.run.tracked.restore_generators()
             self.run.startup.end("model")
@@ -278,7 +280,7 @@ class ScriptLoop:
             one.has_steps, one.since_step = True, [0, 0, 0]
         means = self._vote(values, own if samples else 1)
         if is_first:
-            run.timer.end_step()  # rank 0 has started the reporters, and the others have waited for that
+            run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
         run.num_steps += 1
         record = self._record(means, samples, seconds)
         run.statistics.add(seconds, 0 if run.world.rank else samples)

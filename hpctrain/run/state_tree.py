@@ -161,4 +161,5 @@ def _of_torch(kind: str, content: Any, read: Callable[[str], np.ndarray]) -> Any
     _, shape, name, device = content
     stored = torch.from_numpy(read(name)).reshape(-1)
     tensor = (stored.view(dtype) if stored.numel() else torch.empty(0, dtype=dtype)).reshape(shape)
-    return tensor.to("cuda") if device == "cuda" and torch.cuda.is_available() else tensor
+    is_in_use = torch.cuda.is_initialized()  # type: ignore[no-untyped-call] # else all ranks would take GPU 0
+    return tensor.to("cuda") if device == "cuda" and is_in_use else tensor

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable, MutableMapping, MutableSequence
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
 
 
@@ -39,6 +40,18 @@ def stateful(name: str, thing: Any) -> Stateful:
         f"{name} cannot be tracked, because a {type(thing).__name__} has no state_dict() and load_state_dict(): add "
         f'them, or keep its values in a dict, and track that: state = {{"{name}": ...}}; run.track(state=state)'
     )
+
+
+def on_present_devices(saved: Any, present: Any) -> Any:
+    """`saved` with each tensor on the device of the one that it replaces: a run may move between CPUs and GPUs."""
+    if package_of(saved) == package_of(present) == "torch" and hasattr(saved, "to") and hasattr(present, "to"):
+        return saved.to(present.device)
+    if isinstance(saved, dict) and isinstance(present, Mapping):
+        for key in saved.keys() & present.keys():
+            saved[key] = on_present_devices(saved[key], present[key])
+    elif isinstance(saved, list | tuple) and isinstance(present, list | tuple):
+        return type(saved)([*map(on_present_devices, saved, present), *saved[len(present) :]])
+    return saved
 
 
 def _replace_content(thing: Any, content: Any) -> None:

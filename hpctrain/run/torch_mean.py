@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from math import inf
+from collections.abc import Callable, Sequence
+from math import inf, nan
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 
 
-def global_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> torch.Tensor:
-    """See `Run.mean`. Ranks of the same replica count with the same values, which cancels. All ranks."""
+def global_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> tuple[torch.Tensor, Any]:
+    """See `Run.mean`; also its divisor. Ranks of a replica count with the same values, which cancels. All ranks."""
     values = torch.as_tensor(values)
     if weights is None and not values.dim():
         raise ModelError(
@@ -22,22 +24,44 @@ def global_mean(world: Group, values: Any, weights: Any, *, is_filler: bool) -> 
             'samples: pass a value for each sample, e.g. with reduction="none"; or a sum and its weight, '
             "run.mean(total, count)"
         )
-    if weights is None:
-        weight = float(values.numel())
-    else:
-        weights = torch.as_tensor(weights).detach()
-        weight = float(weights.sum(dtype=torch.float64))
-        if not 0 <= weight < inf or bool((weights < 0).any()):
-            raise ModelError(
-                f"run.mean() got weights from {float(weights.min()):.6g} to {float(weights.max()):.6g}: pass finite "
-                "weights of at least 0"
-            )
-    own = _summed(values)
-    mine = np.zeros(2) if is_filler else np.array([own.item(), weight])
-    total, divisor = world.all_reduce(mine, Op.SUM).tolist()
-    divisor = divisor or inf
+    own, weight = summed(values), float(values.numel())
+    if weights is not None:
+        weights = torch.as_tensor(weights)
+        weight = sum_of_weights(weights if own.is_cuda else weights.cpu(), _refuse)
+    total, divisor = sums_over_ranks(world, [0.0, 0.0] if is_filler else [as_scalar(own), weight], own.device)
+    divisor = torch.where(divisor == 0, inf, divisor) if own.is_cuda else divisor or inf
     # Gradients are averaged over replicas: with this factor, their mean is that over samples.
-    return _with_value(total / divisor, own * (0.0 if is_filler else world.size / divisor))
+    mean = scaled(own, 0.0 if is_filler else world.size / divisor)
+    mean.data.fill_(total / divisor)  # it is a product with a number, whose gradient does not need it
+    return mean, divisor
+
+
+def _refuse(found: str) -> ModelError:
+    return ModelError(f"run.mean() got {found}: pass finite weights of at least 0")
+
+
+def sum_of_weights(weights: torch.Tensor, error: Callable[[str], Exception]) -> Any:
+    """See `as_scalar`. Raises `error` if one is negative or not finite; on a GPU the sum is then NaN."""
+    weights = weights.detach()
+    total, is_negative = as_scalar(weights.sum(dtype=torch.float64)), (weights < 0).any()
+    if weights.is_cuda:
+        return torch.where(is_negative | total.isinf(), nan, total)
+    if is_negative or not total < inf:
+        raise error(f"weights from {float(weights.min()):.6g} to {float(weights.max()):.6g}")
+    return total
+
+
+def sums_over_ranks(group: Group, scalars: Sequence[Any], device: torch.device) -> Sequence[Any]:
+    """Of results of `as_scalar`: on `device` if that is a GPU, and else floats. All ranks."""
+    if device.type != "cuda":
+        return [*group.all_reduce(np.array(scalars, np.float64), Op.SUM).tolist()]
+    zero = torch.zeros((), dtype=torch.float64, device=device)
+    return [*group.all_reduce(torch.stack([zero + scalar for scalar in scalars]), Op.SUM)]
+
+
+def scaled(total: torch.Tensor, factor: Any) -> torch.Tensor:
+    """The product with a result of `as_scalar`, in the dtype of `total`."""
+    return total.mul(factor.to(total.dtype) if torch.is_tensor(factor) else factor)
 
 
 def global_sum(world: Group, values: Any, num_copies: float, *, is_filler: bool) -> torch.Tensor:
@@ -49,14 +73,8 @@ def global_sum(world: Group, values: Any, num_copies: float, *, is_filler: bool)
     return total / num_copies if kind.is_floating_point else total // round(num_copies)
 
 
-def _summed(values: torch.Tensor) -> torch.Tensor:
+def summed(values: torch.Tensor) -> torch.Tensor:
     """In at least 32 bits; bools and whole numbers in 64, so that counts are exact."""
     if not values.is_floating_point():
         return values.sum(dtype=torch.float64)
     return values.sum(dtype=torch.float32) if values.itemsize < 4 else values.sum()
-
-
-def _with_value(value: float, source: torch.Tensor) -> torch.Tensor:
-    """`source` with exactly this value, and its own gradient."""
-    source.data.fill_(value)  # it is a product with a number, whose gradient does not need it
-    return source

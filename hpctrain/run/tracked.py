@@ -24,7 +24,7 @@ from hpctrain.parallel.state import Segment, shards
 from hpctrain.run.checkpoint_saver import Snapshots
 from hpctrain.run.model_state import ArraysBelow, ModelState
 from hpctrain.run.state_tree import Arrays, decode, encode
-from hpctrain.run.stateful import Stateful, global_generators, seed_generator, stateful
+from hpctrain.run.stateful import Stateful, global_generators, on_present_devices, seed_generator, stateful
 from hpctrain.run.tracked_model import TrackedModel, tracked_model
 
 FORMAT = 1
@@ -114,7 +114,9 @@ class TrackedState:
                 for message in ModelState(model.synchronizer, entry["prefix"]).load(checkpoint, entry["layout"]):
                     self._note(message)
             loaded = model.options() if model and "layout" in entry else self._stateful(name)
-            loaded.set(self._read(checkpoint, name, self._world.rank if self._size_before == self._world.size else 0))
+            present = None if model else loaded.get()
+            saved = self._read(checkpoint, name, self._world.rank if self._size_before == self._world.size else 0)
+            loaded.set(on_present_devices(saved, present))
         except Exception as error:
             cause = f"{error}" if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
             raise ModelError(

@@ -73,6 +73,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **part.state,
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
+    run.find_device_path(part.synchronizer)
     run.startup.end("model")
     return Trainer(
         run=run,
@@ -121,6 +122,7 @@ def _import_library(job: Job, run: Run) -> None:
     ranks = run.session.world.ranks
     ranks.each(lambda: check_threads(job.run.threads, job.model.engine))
     ranks.each(lambda: import_library(job.model.engine))
+    ranks.each(lambda: run.compute_with(job.model.engine))
     run.startup.end("import")
 
 

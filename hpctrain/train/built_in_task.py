@@ -66,7 +66,6 @@ class BuiltInTask:
 
         # This rank's part of the model, and its optimizer.
         builder = engine_builder(job, data, group)
-        ranks.each(builder.use_device)
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
         model = ranks.each(lambda: create_model(job, data, fits))
         workload = BuiltInWorkload(job, data, group)

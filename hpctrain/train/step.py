@@ -42,13 +42,16 @@ def train_step(
         step = StepPasses(engine, plan, batch)
         with engine.computing(step.micro_batches, trains=True):
             step.compute_gradients(synchronizer, timer.passes.timed)
-        sums = step.sums()
     with timer.section("optimizer"):
-        gradient = synchronizer.average()
-    agreed = agree(plan, sums, votes, gradient)
+        gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
+        # The only wait for a GPU. It comes before the update, which cannot be undone, and which then hides the reports.
+        gradient, *norms = step.read(gradient, *([] if norm is None else [norm]))
+    agreed = agree(plan, step.sums(), votes, gradient)
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):
+            if norms:
+                synchronizer.use_norm(*norms)
             engine.step(learning_rate)
     else:
         synchronizer.drop_step()

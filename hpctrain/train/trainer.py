@@ -185,12 +185,12 @@ class Trainer:
             callback.on_start(self.run, self.engine.module)
         # A run preempted at this step exited before evaluating.
         stopped = was_ended or (bool(self.step) and self._evaluation_is_due() and self._evaluate_on_the_way())
-        self.timer.end_step()  # earlier time does not belong to the first step
+        self.timer.restart()  # earlier time does not belong to the first step
         while self.step < self.total_steps and not stopped:
             stopped = self._run_epoch()
             if self.balance and not stopped and self.step < self.total_steps:
                 self.balance.adjust(self.run.note)
-                self.timer.end_step()  # ranks waited for each other
+                self.timer.restart()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
         stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
         if (self.run.saver.saved_step != self.step or self._is_ended != was_ended) and not self.read_error:
@@ -351,6 +351,7 @@ class Trainer:
         self.run.note_stop()
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
+        self.engine.means(agreed.sums)  # raises if the weights of a task are the cause
         if agreed.has_finite_loss:
             error = non_finite_gradient(self.plan, batch, self.step + 1)
         else:
@@ -424,7 +425,7 @@ class Trainer:
             self._judge()
             self._call_back_evaluation()
             stops = self._agree_on_end() or bool(self.early_stop)
-        self.timer.end_step()  # time of the evaluation does not belong to the next step
+        self.timer.restart()  # time of the evaluation does not belong to the next step
         return stops
 
     def _evaluated_weights(self) -> AbstractContextManager[None]:

@@ -151,6 +151,8 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
         peaks = peaks if isinstance(peaks, list) else [peaks]
         together = f", {formatting.size(sum(peaks))} together" if len(peaks) > 1 else ""
         yield "peak memory", f"{formatting.size(max(peaks))} in a rank{together}"
+    if summary.get("peak_gpu_bytes"):
+        yield "GPU memory", f"{formatting.size(max(summary['peak_gpu_bytes']))} in a rank, at the peak"
 
 
 def metric_rows(metrics: Mapping[str, float | None], decimals: int) -> Rows:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from hpctrain.comm.trace_json import Trace
 from hpctrain.comm.traffic_counter import TrafficCounter
+from hpctrain.run.timing.gpu_clock import GpuClock, Moment
 from hpctrain.schedules.instructions import (
     Backward,
     BackwardInput,
@@ -47,6 +48,7 @@ class PassLog:
         newest: the passes of the newest steps.
         waits: for each of the newest steps, the seconds from its first instruction until ranks have agreed on the loss,
             and the part of it in which this rank waited for messages of others or for their end.
+        gpu_clock: if set, the times are those of the GPU.
     """
 
     def __init__(self, traffic: TrafficCounter, trace: Trace | None) -> None:
@@ -57,34 +59,40 @@ class PassLog:
         self._trace = trace
         self.newest: deque[Sequence[TimedPass]] = deque(maxlen=_KEPT_STEPS)
         self.waits: deque[tuple[float, float]] = deque(maxlen=_KEPT_WAITS)
-        self._begin = self._end = self._waited = 0.0
+        self.gpu_clock: GpuClock | None = None
+        self._begin = self._now()
+        self._ends: list[tuple[Instruction, Moment]] = []
+
+    def _now(self) -> Moment:
+        return self.gpu_clock.mark() if self.gpu_clock else Moment(time.perf_counter(), self._traffic.seconds)
 
     def timed(self, schedule: Iterable[Instruction]) -> Iterator[Instruction]:
         """The instructions of a step; each must be executed before the next one is requested."""
-        passes: list[TimedPass] = []
-        self.newest.append(passes)
-        self._waited = 0.0
-        self._begin = end = time.perf_counter()
-        communicated = self._traffic.seconds
+        self._begin, self._ends = self._now(), []
         for instruction in schedule:
             yield instruction
-            begin, end = end, time.perf_counter()
-            before, communicated = communicated, self._traffic.seconds
-            if isinstance(instruction, _PASSES):
-                waited = communicated - before  # waiting for its inputs, which comes first
-                self._waited += waited
-                self._add_to_trace("waiting", begin, waited)
-                begin += waited
-                passes.append((instruction, begin, end))
-            if self._trace is not None:
-                self._add_to_trace(_name(instruction), begin, end - begin)
-        self._end = end
+            self._ends.append((instruction, self._now()))
 
     def end_step(self) -> None:
-        """Called when ranks have agreed on the loss."""
-        now = time.perf_counter()
-        self._add_to_trace("waiting", self._end, now - self._end)
-        self.waits.append((now - self._begin, self._waited + now - self._end))
+        """Called when ranks have agreed on the loss, so a GPU has completed the passes."""
+        if self.gpu_clock:
+            self.gpu_clock.read()
+        passes: list[TimedPass] = []
+        now, last, all_waited = time.perf_counter(), self._begin, 0.0
+        for instruction, end in self._ends:
+            begin = last.time
+            if isinstance(instruction, _PASSES):
+                waited = max(0.0, end.communicated - last.communicated)  # for its inputs, which comes first
+                all_waited += waited
+                self._add_to_trace("waiting", begin, waited)
+                begin = min(begin + waited, end.time)
+                passes.append((instruction, begin, end.time))
+            if self._trace is not None:
+                self._add_to_trace(_name(instruction), begin, end.time - begin)
+            last = end
+        self._add_to_trace("waiting", last.time, now - last.time)
+        self.newest.append(passes)
+        self.waits.append((now - self._begin.time, all_waited + now - last.time))
 
     def typical_step(self) -> int:
         """The position in `newest` of a step with a typical duration."""

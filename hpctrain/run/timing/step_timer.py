@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from math import nan
 from typing import Any
 
+from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.comm.trace_json import Trace
 from hpctrain.comm.traffic_counter import TrafficCounter
 from hpctrain.data.prefetch import THREAD_NAME
 from hpctrain.launch.cores import RunQueue
+from hpctrain.run.gpu import Gpu
+from hpctrain.run.timing.gpu_clock import GpuClock
 from hpctrain.run.timing.pass_log import PassLog
 
 SECTIONS = ("compute", "communication", "optimizer", "data", "other")
@@ -23,14 +26,15 @@ class StepTimer:
     """Divides the wall time of each step into sections that add up to the whole.
 
     Communication happens inside other sections (an optimizer step averages gradients first), so its seconds are taken
-    from the group's own count and subtracted from the enclosing section.
+    from the group's own count and subtracted from the enclosing section. With a GPU, the wall time is divided as the
+    GPU has spent it.
 
     Attributes:
         passes: the same time, by pass and micro-batch.
         run_queue: if set, `delayed_seconds` are counted.
         delayed_seconds: total time in "compute" and in "data" in which this thread, or the one that reads the data, was
             ready to run but had no core.
-        learning_rate: in the last step of the first optimizer that is timed by `timing_steps_of`.
+        learning_rate: in the last step of the first optimizer that is timed by `timing_steps_of`; see `as_scalar`.
     """
 
     def __init__(self, traffic: TrafficCounter, trace: Trace | None = None) -> None:
@@ -42,9 +46,30 @@ class StepTimer:
         self.passes = PassLog(traffic, trace)
         self.run_queue: RunQueue | None = None
         self.delayed_seconds = dict.fromkeys(_HELPERS, 0.0)
-        self.learning_rate = nan
+        self.learning_rate: Any = nan
+        self._gpu_clock: GpuClock | None = None
         self._optimizers: list[Any] = []
         self._begin_step()
+
+    @contextmanager
+    def following(self, gpu: Gpu) -> Iterator[None]:
+        """Context in which sections and passes are those of this GPU."""
+        before = self._traffic.device_wait
+        self._gpu_clock = self.passes.gpu_clock = GpuClock(gpu, self._traffic)
+        self._traffic.device_wait = partial(self._gpu_clock.section, "communication")
+        try:
+            yield
+        finally:
+            self._traffic.device_wait = before
+            self._gpu_clock = self.passes.gpu_clock = None
+
+    def restart(self) -> float:
+        """The time since the last step does not belong to the next one. Returns its seconds."""
+        seconds = time.perf_counter() - self._start
+        if self._gpu_clock:
+            self._gpu_clock.restart()
+        self._begin_step()
+        return seconds
 
     def _begin_step(self) -> None:
         self._start = time.perf_counter()
@@ -57,7 +82,8 @@ class StepTimer:
         run_queue, helper = self.run_queue if name in _HELPERS else None, _HELPERS.get(name, "")
         delayed = run_queue.seconds(helper) if run_queue else 0.0
         start, communication = time.perf_counter(), self._traffic.seconds
-        yield
+        with self._gpu_clock.section(name) if self._gpu_clock else nullcontext():
+            yield
         elapsed = time.perf_counter() - start
         inside = self._traffic.seconds - communication
         self._seconds[name] += elapsed - inside
@@ -77,7 +103,8 @@ class StepTimer:
             sections.enter_context(self.section("optimizer"))
             if optimizer is self._optimizers[0]:
                 is_of_torch = hasattr(optimizer, "param_groups")
-                self.learning_rate = float(optimizer.param_groups[0]["lr"] if is_of_torch else optimizer.lr)
+                rate = as_scalar(optimizer.param_groups[0]["lr"] if is_of_torch else optimizer.lr)
+                self.learning_rate = rate * 1  # a copy: schedulers change a tensor in place
 
         with ExitStack() as hooks:
             hooks.callback(optimizer.register_step_pre_hook(begin).remove)
@@ -89,5 +116,8 @@ class StepTimer:
         seconds = self._seconds
         seconds["communication"] += self._traffic.seconds - self._communication_before
         seconds["other"] += max(0.0, time.perf_counter() - self._start - sum(seconds.values()))
+        if self._gpu_clock:
+            whole, shares = sum(seconds.values()), self._gpu_clock.shares()
+            seconds = {name: whole * shares.get(name, 0.0) for name in SECTIONS}
         self._begin_step()
         return seconds

@@ -23,7 +23,8 @@ from hpctrain.optim.build import build_optimizer, build_torch_optimizer, set_lr_
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.parallelize import checkpoint_activations
 from hpctrain.parallel.precision import Precision
-from hpctrain.run.device import use_cupy_gpu, use_torch_device
+from hpctrain.run.device import use_torch_device
+from hpctrain.run.gpu import use_gpu
 from hpctrain.train.engines.build_loss import build_loss, choose_loss
 from hpctrain.train.engines.engine import TimedEngine
 
@@ -57,13 +58,6 @@ class EngineBuilder:
     samples: Dataset
     world: Group
 
-    def use_device(self) -> None:
-        """Make the GPU of this rank the current one, before anything is allocated."""
-        if self.library == "torch":
-            use_torch_device(self.device, self.world)
-        elif self.library == "cupy":
-            use_cupy_gpu(self.world)
-
     def optimizer_of(self, stage: Stage) -> Any:
         """Also moves a torch model to the device."""
         optimizer: Any
@@ -86,7 +80,7 @@ class EngineBuilder:
 
     def engine_alone(self, build: Build) -> TimedEngine:
         """For blocks that this rank times without the others."""
-        self.use_device()
+        use_gpu(self.library, self.device, self.world)
         stage = build()
         if self.training.checkpoint_activations:
             checkpoint_activations(stage)
@@ -175,9 +169,12 @@ def _trained(stage: Stage) -> list[Any]:
 
 
 def _missing(package: str, error: ImportError) -> str:
-    extras = {"torch": "hpctrain[torch]", "cupy": "hpctrain[cupy-cuda12x]"}
+    extras = {
+        "torch": '"hpctrain[torch]"',
+        "cupy": '"hpctrain[cupy-cuda12x]" or "hpctrain[cupy-cuda13x]", or for AMD GPUs a CuPy for ROCm',
+    }
     others = {"torch": "model.engine=numpy needs none", "cupy": "model.engine=numpy computes the same on the CPU"}
     return (
         f'model.engine is "{package}", and {package} cannot be imported ({error}): '
-        f'pip install "{extras[package]}"; {others[package]}'
+        f"pip install {extras[package]}; {others[package]}"
     )

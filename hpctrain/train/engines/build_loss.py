@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import library_of
+from hpctrain.arrays.host_transfers import array_like
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.dataset import Dataset
@@ -71,11 +71,11 @@ class ClassWeights:
         """The function of the `Loss`."""
         *_, logits, targets = arguments
         num_spare = (self._classes or logits.shape[-1]) - len(self._weights)  # a model may have further outputs
-        weights = _like(logits, np.pad(self._weights, (0, num_spare), constant_values=1.0))
+        weights = array_like(logits, np.pad(self._weights, (0, num_spare), constant_values=1.0))
         loss, *gradient, num_right = self._function(*arguments, weights=weights)
         weight = weights[targets].sum() / prod(targets.shape[1:])
         scaled = [value * self._scale for value in (loss, *gradient)]
-        return *scaled, num_right, loss if gradient else loss.detach(), weight if not gradient else float(weight)
+        return *scaled, num_right, loss if gradient else loss.detach(), weight
 
 
 def reported(means: dict[str, float]) -> dict[str, float]:
@@ -86,15 +86,8 @@ def reported(means: dict[str, float]) -> dict[str, float]:
     return means
 
 
-def _like(array: Any, values: np.ndarray) -> Any:
-    """With the library, dtype and device of `array`."""
-    library = library_of(array)
-    library.from_host(values, made := library.empty(array, len(values)))
-    return made
-
-
 def _with_label_weights(function: Callable[..., Sequence[Any]], weights: Sequence[float], *arguments: Any) -> Any:
-    return function(*arguments, weights=_like(arguments[-1], np.array(weights)))
+    return function(*arguments, weights=array_like(arguments[-1], np.array(weights)))
 
 
 def build_loss(

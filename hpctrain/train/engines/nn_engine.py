@@ -109,8 +109,9 @@ class NnEngine:
         """Does nothing: these layers have no running statistics."""
         return nullcontext()
 
-    def loss(self, forward_pass: NnPass) -> Sequence[float]:
+    def loss(self, forward_pass: NnPass) -> Sequence[Any]:
         """Also computes its gradient."""
+        self._loss.check_targets(forward_pass.batch.targets)
         own = self._domain.samples(len(forward_pass.batch))
         targets = map_arrays(forward_pass.batch.targets, lambda array: self._xp.asarray(array[own]))
         loss, forward_pass.loss_gradient, *others = self._loss.function(self._xp, forward_pass.outputs, targets)

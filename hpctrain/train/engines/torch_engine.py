@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
@@ -49,7 +50,7 @@ class TorchEngine(TorchChunks):
         super().__init__(model.train(), compute, loss, domain)
         self.optimizer = optimizer
         self._input_dtype = inputs
-        self.class_weights = loss.class_weights
+        self.class_weights, self._check_targets = loss.class_weights, loss.check_targets
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
         if self._experts:
             self.metrics = *self.metrics, "dropped_tokens"
@@ -106,6 +107,7 @@ class TorchEngine(TorchChunks):
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """With experts, also their dropped tokens."""
+        self._check_targets(forward_pass.batch.targets)
         sums = super().loss(forward_pass)
         return [*sums, torch.stack([layer.dropped for layer in self._experts]).mean()] if self._experts else sums
 
@@ -149,7 +151,8 @@ class TorchEngine(TorchChunks):
 
     def _to_device(self, array: np.ndarray | torch.Tensor) -> torch.Tensor:
         """A copy at an aligned address, because the address can change the last bits of a product."""
-        return torch.as_tensor(array).to(self._torch_device, copy=True)
+        tensor, device = torch.as_tensor(array), self._torch_device
+        return tensor.clone() if tensor.device == device else to_device(tensor, device)
 
     def zero_grad(self) -> None:
         """Delete the gradients."""

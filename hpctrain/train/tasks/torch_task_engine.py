@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
+from operator import add
 from typing import Any, cast
 from zlib import crc32
 
 import numpy as np
 import torch
 
+from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
@@ -25,6 +27,7 @@ from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
 from hpctrain.run.stateful import seed_generator
+from hpctrain.run.torch_mean import sums_over_ranks
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.task import Task, overrides
@@ -99,17 +102,16 @@ class TaskEngine(LoopChunks):
         if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
             stage.repay()
 
-    def _factors_of(self, parts: Sequence[Batch], global_size: int) -> list[float]:
+    def _factors_of(self, parts: Sequence[Batch], global_size: int) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
         plan, num_terms = self._synchronizer.plan, len(self._terms.terms)
         if not self._terms.has_weights:
             return [1.0] * num_terms
-        sums = np.zeros(num_terms + 1)
-        for part in parts:
-            sums += [len(part), *self._terms.weights(part.targets, len(part))[:num_terms]]
+        rows = ([len(part), *self._terms.weights(part.targets, len(part))[:num_terms]] for part in parts)
+        sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]
         if plan.execution_mode.together:  # else the own samples stand for all; ranks of a replica count alike
-            plan.world.all_reduce(sums, Op.SUM)
-        return [sums[0] / weight if weight else 0.0 for weight in sums[1:].tolist()]
+            sums = sums_over_ranks(plan.world, sums, self._torch_device)
+        return [_per_weight(sums[0], weight) for weight in sums[1:]]
 
     def _with_inputs(self, batch: Batch) -> Batch:
         self._seed_generators(batch, 0)
@@ -220,12 +222,18 @@ def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
     def prepare(value: Any) -> Any:
         if isinstance(value, torch.Tensor):
             is_widened = in_float64 and value.is_floating_point()
-            return value.to(device, torch.float64 if is_widened else None, non_blocking=True)
-        if in_float64 and hasattr(value, "stores") and hasattr(value, "apply"):  # a graph of PyTorch Geometric
+            return to_device(value, device).to(torch.float64 if is_widened else value.dtype)
+        if hasattr(value, "stores") and hasattr(value, "apply"):  # a graph of PyTorch Geometric
             value = value.apply(prepare)
         return value if device.type == "cpu" else value.to(device)
 
     return map_arrays(batch, prepare, lambda x: hasattr(x, "to") and not isinstance(x, tuple | list | Mapping))
+
+
+def _per_weight(num_samples: Any, weight: Any) -> Any:
+    if torch.is_tensor(weight):
+        return torch.where(weight > 0, num_samples / weight, 0.0)
+    return num_samples / weight if weight else 0.0
 
 
 def _kind(inputs: Any) -> int:

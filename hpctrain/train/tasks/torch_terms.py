@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import inf, nan
+from math import isnan, nan
 from typing import Any
 
 import torch
 
 from hpctrain.errors import ModelError
+from hpctrain.run.torch_mean import scaled, sum_of_weights, summed
 from hpctrain.train.task import Task, overrides
 
 _RESERVED = (
@@ -71,21 +72,18 @@ class LossTerms:
                 )
         return {**named}
 
-    def weights(self, batch: Any, num_samples: int) -> list[float]:
-        """The sum of the weights of each term, and then of each metric. Raises ModelError for invalid ones."""
+    def weights(self, batch: Any, num_samples: int) -> list[Any]:
+        """The `sum_of_weights` of each term, and then of each metric. Raises ModelError; on a GPU, `means` may."""
         given = self._task.weights(batch)
         is_named, sums = isinstance(given, Mapping), {}
         named = given if isinstance(given, Mapping) else {"loss": given}
         for name, weights in self._checked("weights", named, num_samples).items():
-            sums[name] = float(weights.sum(dtype=torch.float64))
             if is_named and name not in self._figures:
                 raise self._error("weights", f'weights for "{name}", but there are only {", ".join(self._figures)}')
-            if not sums[name] < inf or bool((weights < 0).any()):
-                extremes = f"{float(weights.min()):.6g} to {float(weights.max()):.6g}"
-                raise self._error("weights", f"weights from {extremes}: return finite ones of at least 0")
+            sums[name] = sum_of_weights(weights, self._invalid_weights)
         return [sums.get(name if is_named else "loss", float(num_samples)) for name in self._figures]
 
-    def sums(self, outputs: Any, batch: Any, num_samples: int, factors: Sequence[float]) -> list[Any]:
+    def sums(self, outputs: Any, batch: Any, num_samples: int, factors: Sequence[Any]) -> list[Any]:
         """Those of a micro-batch, by `names`. `factors`: of the sum of each term, in the loss."""
         terms, metrics = self._values(outputs, batch, num_samples)
         if {*terms} != {*self.terms} or {*terms, *metrics} != {*self._figures}:
@@ -93,8 +91,8 @@ class LossTerms:
                 f"the task {type(self._task).__name__} has returned {', '.join([*terms, *metrics])}, and before "
                 f"{', '.join(self._figures)}: return the same names for every batch, in training and in evaluation"
             )
-        totals = {name: _summed(values) for name, values in {**terms, **metrics}.items()}
-        loss = sum(totals[name] * factor for name, factor in zip(self.terms, factors, strict=True))
+        totals = {name: summed(values) for name, values in {**terms, **metrics}.items()}
+        loss = sum(scaled(totals[name], factor) for name, factor in zip(self.terms, factors, strict=True))
         pairs = zip(self._figures, self.weights(batch, num_samples), strict=True)
         return [loss, *(number for name, weight in pairs for number in (totals[name].detach(), weight))]
 
@@ -103,6 +101,8 @@ class LossTerms:
         found = {}
         for name in self._figures:
             total, weight = sums[f"{name} sum"], sums[f"{name} weight"]
+            if isnan(weight):
+                raise self._invalid_weights("weights that are negative or not finite")
             found[name] = total / weight if weight else 0.0 if num_samples and name in self.terms else nan
         loss = sum(found[name] for name in self.terms)
         if "loss" in found and len(self.terms) > 1:
@@ -110,11 +110,8 @@ class LossTerms:
         means = {"loss": loss, **{name: mean for name, mean in found.items() if name != "loss"}}
         return {**means, **{name: float(value) for name, value in self._task.derived_metrics(means).items()}}
 
+    def _invalid_weights(self, found: str) -> ModelError:
+        return self._error("weights", f"{found}: return finite ones of at least 0")
+
     def _error(self, method: str, found: str) -> ModelError:
         return ModelError(f"{method}() of the task {type(self._task).__name__} returned {found}")
-
-
-def _summed(values: torch.Tensor) -> torch.Tensor:
-    if not values.is_floating_point():
-        return values.sum(dtype=torch.float64)
-    return values.sum(dtype=torch.float32) if values.itemsize < 4 else values.sum()
