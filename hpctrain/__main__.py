@@ -15,6 +15,7 @@ _COMMANDS = {
     "new": "write a job file, a task, a loop, a site profile or an example to start from",
     "train": "train what a job file describes",
     "submit": "train as a Slurm job",
+    "supervise": "train, and start the ranks again after a failure",
     "local": "start ranks of a program on this machine, without MPI",
     "doctor": "check whether jobs will work on this machine",
     "plan": "predict memory, network traffic and step time of a job before it runs",

@@ -100,6 +100,8 @@ _NO_LAUNCHER = Launcher("none", 0, 1, 0, 1)
 _OVERRIDE = "HPCTRAIN_LAUNCHER"
 
 SETTINGS = "HPCTRAIN_SETTINGS"
+LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
+_SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -269,6 +271,18 @@ def prepare(
     return PreparedEnvironment(used, bool(chosen), cores, ranks > cores)
 
 
+@contextmanager
+def threads_for_imports(launcher: Launcher, environ: MutableMapping[str, str] = os.environ) -> Iterator[None]:
+    """`prepare` for imports ahead of the program, which must not take these variables for a choice of the user."""
+    added = [name for name in _THREADS if name not in environ]
+    prepare(launcher, environ=environ)
+    try:
+        yield
+    finally:
+        for name in added:
+            del environ[name]
+
+
 def prepare_mpi(launcher: Launcher, crowded: bool = False, environ: MutableMapping[str, str] = os.environ) -> None:
     """Set the defaults of `mpi_defaults`. Call it when the MPI library is loaded, before it starts."""
     on_one_node = launcher.size is not None and launcher.size == launcher.local_size
@@ -296,6 +310,17 @@ def given_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
         return shlex.split(environ.get(SETTINGS, ""))
     except ValueError as error:
         raise SettingsError(f"{SETTINGS} cannot be read: {error}; write section.key=value as in a shell") from None
+
+
+def supervised(name: str, folder: os.PathLike[str], launch: int, memory: str) -> dict[str, str]:
+    """The variables that the supervisor of this name gives to a launch; see `Supervision`."""
+    return {LAUNCH: f"{name}/{launch}", _SUPERVISOR: os.fspath(folder), _NODE_MEMORY: memory}
+
+
+def supervision_variables(environ: MutableMapping[str, str] = os.environ) -> tuple[str, int, str]:
+    """Folder, launch and memory of `supervised`. Once: a program that a rank starts is not the supervised one."""
+    launch = _number(environ.get(LAUNCH, "").rpartition("/")[2]) or 0
+    return environ.pop(_SUPERVISOR, ""), launch, environ.get(_NODE_MEMORY, "")
 
 
 def cxx_compiler(environ: Mapping[str, str] = os.environ) -> str:
@@ -368,6 +393,16 @@ def horovod_timeline(environ: Mapping[str, str] = os.environ) -> tuple[str, bool
 def slurm_job_id(environ: Mapping[str, str] = os.environ) -> str | None:
     """The number of the Slurm job that this process is part of, if it is."""
     return environ.get("SLURM_JOB_ID")
+
+
+def slurm_nodes(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """The nodes of that job."""
+    return expand_hosts(environ.get("SLURM_JOB_NODELIST", ""))
+
+
+def slurm_node(environ: Mapping[str, str] = os.environ) -> str:
+    """Slurm's name of this node; empty outside of a batch script or a step."""
+    return environ.get("SLURMD_NODENAME", "")
 
 
 def sbatch_environment(environ: Mapping[str, str] = os.environ) -> dict[str, str]:

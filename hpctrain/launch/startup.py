@@ -25,13 +25,21 @@ PARTS: tuple[Part, ...] = get_args(Part)
 _START_TIME = 19  # place of starttime after the command's name in /proc/self/stat (proc(5), field 22)
 
 
+_WAITED: list[float] = []
+
+
+def count_from_now() -> None:
+    """For a rank of a standby launch: the time so far was no part of the start."""
+    _WAITED.append(process_age_seconds())
+
+
 def process_age_seconds() -> float:
     """Seconds since this process was started; its CPU time on systems without /proc."""
     try:
         ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[_START_TIME])
     except (OSError, ValueError, IndexError):
         return time.process_time()
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") - sum(_WAITED)
 
 
 class Startup:

@@ -9,6 +9,7 @@ from hpctrain.job.describe import written
 from hpctrain.job.sections.run import Run
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import SETTINGS, given_settings
+from hpctrain.launch.supervision import restart_settings
 from hpctrain.printable import shell_line
 
 _RUNS: dict[str, list[str]] = {}  # for a given directory, those that the runs of this process have named themselves
@@ -20,7 +21,10 @@ def outer_settings(own: Sequence[str]) -> list[str]:
     A second run of the script must not continue the checkpoints of the first, so it gets `run-2` below the given
     directory, and so on. Runs that name the same directory themselves stay one.
     """
-    given = given_settings()
+    return [*_numbered(given_settings(), own), *restart_settings()]
+
+
+def _numbered(given: list[str], own: Sequence[str]) -> list[str]:
     if not (directory := _directory(given)):
         return given
     runs, named = _RUNS.setdefault(directory, []), _directory(own)

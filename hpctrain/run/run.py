@@ -34,6 +34,7 @@ from hpctrain.job.run_settings import RunSettings, script_settings
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
+from hpctrain.launch.supervision import supervision
 from hpctrain.launch.world import World, joined_world
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import say
@@ -52,6 +53,7 @@ from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
 from hpctrain.run.summary import as_it_ended
+from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.tracked import TrackedState
@@ -117,6 +119,7 @@ class Run:
         self.statistics = StepStatistics()
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
+        self.supervised: SupervisedRun | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0
         self.final: dict[str, float] = {}
@@ -162,6 +165,10 @@ class Run:
             checkpoint, notes = find_checkpoint(self.settings.run.resume, run_dir, self.world.comm)
             self._notes += notes
             self._use(run_dir, checkpoint)
+            if files := supervision():
+                state = checkpoint.state if checkpoint else {}
+                self.supervised = SupervisedRun(files, self.settings, run_dir, state, self.world.rank)
+                self._until_the_end.callback(self.supervised.close)
             self.startup.end("resume")
             if self._is_script:
                 self._begin_script()
@@ -435,7 +442,8 @@ class Run:
         if self.world.rank == 0:
             write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
-            self.reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
+            reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
+            self.reporters = (self.supervised, *reporters) if self.supervised else reporters
         self.report(lambda reporter: reporter.on_start(info))
         log.info("%s", info)
         log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
@@ -453,6 +461,7 @@ class Run:
             for source in (tracked, *more):
                 yield from source
 
+        state = {**state, **self.supervised.state()} if self.supervised else state
         with_tracked = {**state, "tracked": entry} if entry["objects"] else state
         location = self.saver.save(self.num_steps, with_tracked, snapshots())
         self.wants_checkpoint = False
@@ -491,6 +500,7 @@ class Run:
             "startup_breakdown_seconds": info.startup_breakdown_seconds,
             "startup_slowest_seconds": info.startup_slowest_seconds,
             "warm_up_seconds": self.statistics.warm_up_seconds(group),
+            **(self.supervised.summary() if self.supervised else {}),
             **more,
         }
         self._write_times()

@@ -95,6 +95,7 @@ class Session:
             "world_size": group.size,
             "num_nodes": group.num_nodes,
             "strategy": self.strategy,
+            **({"rank_killed": True} if isinstance(error, HpctrainError) and error.is_rank_killed else {}),
         }
         if run_dir is None:
             return summary

@@ -31,7 +31,9 @@ def facts_of_world(world: World, synchronizer: Synchronizer | None) -> dict[str,
     }
     if synchronizer and (settings := synchronizer.settings):
         plan = synchronizer.plan
-        facts["mesh"] = describe_mesh(Plan.fit(settings, plan.world.size), plan.world.topology.nodes)
+        mesh = Plan.fit(settings, plan.world.size)
+        facts["mesh"] = describe_mesh(mesh, plan.world.topology.nodes)
+        facts["ranks_per_replica"] = mesh.size // mesh.axes["data"]
         if plan.placement.num_stages > 1:
             number = plan.accumulation.num_micro_batches
             facts["schedule"] = f"{settings.schedule}, {number} micro-batches in each replica"

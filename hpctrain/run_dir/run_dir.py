@@ -8,6 +8,7 @@
       run.json          ranks, model, data, number of steps; written when training begins
       metrics.jsonl     one JSON object for each logged step
       summary.json      status and results
+      restarts.json     the failures that a supervisor has recovered from
       steps.npz         seconds of the last steps of every rank, by section
       curves.png        loss and accuracy
       pipeline.png      which stage of a pipeline computed what at which time
@@ -121,6 +122,11 @@ class RunDir:
     def summary(self) -> Path:
         """The result of the run."""
         return self.path / "summary.json"
+
+    @property
+    def restarts(self) -> Path:
+        """See `restarts.py`."""
+        return self.path / "restarts.json"
 
     @property
     def steps(self) -> Path:

@@ -121,13 +121,17 @@ def _start_ranks(size: int, launcher: Launcher) -> int:
 
 
 def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
+    from hpctrain.launch.supervision import restart_settings
     from hpctrain.run.reporters.exports import check_installed
     from hpctrain.run_dir.continued_job import load_continued
 
     try:
         by_mpi = launcher.launched and launcher.name != LOCAL
         loaded = load_continued(
-            request.job, request.overrides, launcher.size if launcher.launched else None, by_mpi=by_mpi
+            request.job,
+            [*request.overrides, *restart_settings()],
+            launcher.size if launcher.launched else None,
+            by_mpi=by_mpi,
         )
         if launcher.rank == 0:  # only rank 0 writes metrics
             check_installed(loaded.job.run.metrics_to)

@@ -59,6 +59,7 @@ MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "layers", "models"}
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
+MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
 COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained"}}  # for export --format pretrained

@@ -36,6 +36,7 @@ class RunInfo:
     startup_slowest_seconds: Mapping[str, float] = field(default_factory=dict)  # time of each part on the slowest rank
     mesh: str = ""  # e.g. "data(2) x pipeline(2): stage 0 on node 0, stage 1 on node 1"; "" for one axis
     schedule: str = ""  # e.g. "1f1b, 8 micro-batches"; "" without a pipeline
+    ranks_per_replica: int = 1
     how_to_continue: str = ""  # of a script
 
 

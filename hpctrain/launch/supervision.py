@@ -1,0 +1,139 @@
+"""What a supervisor and its ranks tell each other, in files of a folder that lives as long as the supervisor.
+
+orders.json     the supervisor: which launch may run, which runs it continues, and the failures so far
+runs-N.json     rank 0 of launch N: the runs that it has opened; a script may have several
+progress-N      rank 0 of launch N, after each step: the steps that its last run has made and saved
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from dataclasses import asdict, dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from hpctrain.job.describe import written
+from hpctrain.launch.environment import supervision_variables
+from hpctrain.whole_file import read_json_object, write_json
+
+PROGRESS = struct.Struct("=qq")
+
+
+@dataclass
+class OpenedRun:
+    """What the supervisor needs to know of a run.
+
+    Attributes:
+        dir: its directory, absolute.
+        resumes: whether a restart takes its newest checkpoint; not before it has one, if it began with that of another.
+        old_summary: the `version_of` the summary of an earlier start.
+        old_stalls: the same for the reports of stalls.
+        stall_seconds: its setting.
+        ranks_per_replica: the number of ranks must be a multiple of it.
+        imports: modules that a standby launch can import; none if that could change the run.
+    """
+
+    dir: str
+    resumes: bool
+    old_summary: str
+    old_stalls: str
+    stall_seconds: float
+    ranks_per_replica: int = 1
+    imports: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Orders:
+    """The content of orders.json.
+
+    Attributes:
+        launch: the number of the one that may run; a standby launch waits for its own.
+        began: the start of the supervisor, in seconds since 1970.
+        runs: the fields of each `OpenedRun` of earlier launches.
+        restarts: the fields of each `Restart`, with the place in `runs` of the run that it interrupted.
+    """
+
+    launch: int = 0
+    began: float = 0.0
+    runs: list[dict[str, Any]] = field(default_factory=list)
+    restarts: list[tuple[int, dict[str, Any]]] = field(default_factory=list)
+
+
+@dataclass
+class Supervision:
+    """The files of one launch.
+
+    Attributes:
+        folder: of the files.
+        launch: its number, from 1.
+        memory: a folder in the memory of each node that outlives the ranks; empty if they will not be started again.
+        runs: those that this process has opened.
+    """
+
+    folder: Path
+    launch: int
+    memory: str = ""
+    runs: list[OpenedRun] = field(default_factory=list)
+
+    @property
+    def progress_file(self) -> Path:
+        """It holds `PROGRESS`."""
+        return self.folder / f"progress-{self.launch}"
+
+    @property
+    def runs_file(self) -> Path:
+        """It holds `runs` of rank 0."""
+        return self.folder / f"runs-{self.launch}.json"
+
+    def snapshots(self) -> Path | None:
+        """The folder for snapshots of the next run that this process opens, on this node."""
+        return Path(self.memory, socket.gethostname(), f"run-{len(self.runs) + 1}") if self.memory else None
+
+    def read_orders(self) -> Orders:
+        """The newest."""
+        return Orders(**read_json_object(self.folder / "orders.json") or {})
+
+    def write_orders(self, orders: Orders) -> None:
+        """Only the supervisor."""
+        write_json(self.folder / "orders.json", asdict(orders))
+
+    def read_runs(self) -> list[OpenedRun]:
+        """Those of rank 0."""
+        return [OpenedRun(**run) for run in (read_json_object(self.runs_file) or {}).get("runs", ())]
+
+    def write_runs(self) -> None:
+        """Only rank 0."""
+        write_json(self.runs_file, {"runs": [*map(asdict, self.runs)]})
+
+    def read_progress(self) -> tuple[int, int]:
+        """The last step that this launch has made, and the last that is saved; 0: none."""
+        try:
+            step, saved = PROGRESS.unpack(self.progress_file.read_bytes())
+        except (OSError, struct.error):
+            return 0, 0
+        return step, saved
+
+
+@cache
+def supervision() -> Supervision | None:
+    """That of this rank; None without a supervisor."""
+    folder, launch, memory = supervision_variables()
+    return Supervision(Path(folder), launch, memory) if folder else None
+
+
+def restart_settings() -> list[str]:
+    """The settings with which the next run of this process continues that of a failed launch."""
+    if (own := supervision()) is None or not (runs := own.read_orders().runs[len(own.runs) :]):
+        return []
+    return [f"run.dir={written(runs[0]['dir'])}", *(["run.resume=auto"] if runs[0]["resumes"] else [])]
+
+
+def version_of(path: Path) -> str:
+    """A text that changes when the file does; empty if there is none."""
+    try:
+        status = path.stat()
+    except OSError:
+        return ""
+    return f"{status.st_ino} {status.st_mtime_ns} {status.st_size}"

@@ -1,0 +1,98 @@
+"""`SupervisedRun`: tells the supervisor how far a run has got, and counts its restarts and its goodput."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from hpctrain.checkpoint.storage import Location
+from hpctrain.job.run_settings import RunSettings
+from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision, version_of
+from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
+from hpctrain.run_dir.restarts import Restart, RestartHistory
+from hpctrain.run_dir.run_dir import RunDir
+
+# Slow to import, and without an effect that depends on when they are.
+_IMPORTED_AHEAD = re.compile(r"numpy|torch|torch\._dynamo|hpctrain\.(train|run|parallel|models|data)\.(?!__main__).*")
+
+
+class SupervisedRun(Reporter):
+    """All ranks create one when the run has found its checkpoint; that of rank 0 is a reporter."""
+
+    def __init__(
+        self, supervision: Supervision, settings: RunSettings, run_dir: RunDir, state: Mapping[str, Any], rank: int
+    ) -> None:
+        """`state`: that of the checkpoint; empty without one."""
+        self._supervision, self._run_dir, self._is_staged = supervision, run_dir, settings.run.stage != "none"
+        self._step, self._saved, self._descriptor = 0, state.get("step", 0), -1
+        self._history, self._step_seconds = RestartHistory(0.0), 0.0
+        versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
+        resumes = settings.run.resume in ("no", "auto")
+        self._run = OpenedRun(str(run_dir.path.resolve()), resumes, *versions, settings.comm.stall_seconds)
+        place = len(supervision.runs)
+        supervision.runs.append(self._run)
+        if rank:
+            return
+        orders = supervision.read_orders()
+        self._history = RestartHistory.read(run_dir) or RestartHistory(time.time() if place else orders.began)
+        self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted == place)
+        self._history.continue_from(self._saved)
+        self._history.write(run_dir)
+        began, seconds = state.get("step_seconds_since", (0.0, 0.0))
+        self._step_seconds = seconds if began == self._history.began else 0.0
+        self._descriptor = os.open(supervision.progress_file, os.O_WRONLY | os.O_CREAT, 0o600)
+        self._write_progress()
+        supervision.write_runs()
+
+    @property
+    def goodput(self) -> float:
+        """The time of the steps that count, divided by the time since the first start."""
+        return min(1.0, self._step_seconds / max(time.time() - self._history.began, 1e-9))
+
+    def state(self) -> dict[str, Any]:
+        """For a checkpoint: steps after it will not count if they are made again."""
+        return {"step_seconds_since": [self._history.began, self._step_seconds]}
+
+    def summary(self) -> dict[str, Any]:
+        """Its entries in summary.json."""
+        return {**self._history.summary(), "goodput": self.goodput}
+
+    def on_start(self, info: RunInfo) -> None:
+        """Tell the supervisor what a restart needs."""
+        self._run.ranks_per_replica = info.ranks_per_replica
+        self._run.imports = [] if self._is_staged else [*filter(_IMPORTED_AHEAD.fullmatch, [*sys.modules])]
+        self._supervision.write_runs()
+
+    def keep_step(self, record: StepRecord) -> None:
+        """Count it."""
+        self._step = record.step
+        self._step_seconds += sum(record.seconds.values())
+        self._write_progress()
+
+    def on_checkpoint(self, step: int, path: Location) -> None:
+        """See `saved`."""
+        self.saved(step)
+
+    def saved(self, step: int) -> None:
+        """A restart can continue from this step. Any rank."""
+        self._saved = max(self._saved, step)
+        self._write_progress()
+        if not self._run.resumes and self._descriptor >= 0:
+            self._run.resumes = True
+            self._supervision.write_runs()
+
+    def close(self) -> None:
+        """At the end of the run."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _write_progress(self) -> None:
+        if self._descriptor >= 0:
+            with suppress(OSError):  # a full disk must not end a step
+                os.pwrite(self._descriptor, PROGRESS.pack(self._step, self._saved), 0)

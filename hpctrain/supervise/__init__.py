@@ -1,0 +1,1 @@
+"""`python -m hpctrain.supervise`: starts the ranks of a run, and starts them again after a failure."""

@@ -1,0 +1,122 @@
+"""`python -m hpctrain.supervise --ranks N (JOB.toml settings... | -- script.py ARGS)`: train through failures."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import secrets
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.arguments import Parser, count, positive
+from hpctrain.job.command_line import parse
+from hpctrain.job.source import JobSource
+from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes
+from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.printable import say
+from hpctrain.supervise.launch import Program
+from hpctrain.supervise.supervisor import RestartPolicy, Supervisor
+from hpctrain.supervise.sweep import memory_of
+
+_DESCRIPTION = """\
+Start the ranks of a job or a script. After a killed rank, a crash, a stall or a lost node, start them again from the
+newest checkpoint:
+
+  python -m hpctrain.supervise --ranks 4 jobs/digits_cnn.toml training.epochs=50
+  python -m hpctrain.supervise --ranks 4 --launcher mpirun -- rain.py --lr 3e-4
+"""
+_EPILOG = """\
+Exit codes: 0 completed; 2 bad input, which is never retried; 75 stopped, or too few nodes are left; else given up.
+See docs/howto/failures.md."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Supervise a run; return the exit code."""
+    try:
+        own, script = split_script(sys.argv[1:] if arguments is None else arguments)
+        return _supervisor(_parser().parse_intermixed_args(own), script).run()
+    except HpctrainError as error:
+        say(f"hpctrain: {error}", file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        return HpctrainError.exit_code
+
+
+def _parser() -> Parser:
+    parser = Parser("python -m hpctrain.supervise", description=_DESCRIPTION, epilog=_EPILOG)
+    add = parser.add_argument
+    add("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
+    add("--ranks", type=positive, required=True, metavar="N")
+    add("--min-ranks", type=positive, default=1, metavar="M", help="the fewest after the loss of nodes (default: 1)")
+    add("--spare-nodes", type=count, default=0, metavar="N", help="nodes of the Slurm job that wait to replace others")
+    add("--restarts", type=count, metavar="K", help="the most (default: any number, while the run makes progress)")
+    add(
+        "--launcher",
+        type=shlex.split,
+        metavar="COMMAND",
+        help="local, or mpirun or srun with their options (default: local; in a Slurm job of several nodes mpirun)",
+    )
+    add(
+        "--python", type=shlex.split, metavar="COMMAND", help="that of the ranks, as in a container (default: this one)"
+    )
+    add(
+        "--standby",
+        action=argparse.BooleanOptionalAction,
+        help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
+    )
+    return parser
+
+
+def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervisor:
+    nodes = slurm_nodes()
+    launcher = given.launcher or [LOCAL if len(nodes) < 2 else "mpirun" if shutil.which("mpirun") else "srun"]
+    nodes = [] if launcher[0] == LOCAL else nodes
+    _check(given, nodes)
+    request = parse(script.settings(given.job) if script else given.job)
+    settings, named = list(request.overrides), JobSource(None, request.overrides, is_empty=True)
+    if (run_dir := named.value("run.dir")) and "run.resume" not in named.given and Path(run_dir).exists():
+        settings.append("run.resume=auto")  # the same command continues
+    python = given.python or [sys.executable]
+    if script:
+        script.partial_job(settings)
+        if not given.python:
+            script.check(has_this_python=True)
+        words = script.words[len(script.options) :]
+        program = Program(launcher, [*python, *script.options], words, {SETTINGS: shlex.join(settings)}, True)
+    else:
+        program = Program(
+            launcher, python, ["-m", "hpctrain.train", *filter(None, [request.job]), *settings], {}, False
+        )
+    standby = not nodes and not _sets_variables(script) if given.standby is None else given.standby
+    after_stalls = "comm.stall_action=report" not in settings and given.restarts != 0
+    policy = RestartPolicy(given.ranks, given.min_ranks, given.spare_nodes, given.restarts, standby, after_stalls)
+    name = secrets.token_hex(8)
+    is_here = launcher[0] == LOCAL
+    folder = memory_of(name) if is_here else Path(run_dir or ".", f".supervisor-{name}").expanduser().absolute()
+    return Supervisor(name, folder, program, policy, nodes)
+
+
+def _check(given: argparse.Namespace, nodes: Sequence[str]) -> None:
+    if (outer := detect_launcher()).launched and outer.size != 1:
+        raise InputError(f"the supervisor starts the ranks itself: run it once, without {outer.name}")
+    if given.min_ranks > given.ranks:
+        raise InputError(f"--min-ranks {given.min_ranks} is more than --ranks {given.ranks}")
+    if given.spare_nodes and given.spare_nodes >= len(nodes):
+        raise InputError(
+            f"--spare-nodes {given.spare_nodes} needs mpirun or srun in a Slurm job of more nodes, but there are "
+            f"{len(nodes)}"
+        )
+
+
+def _sets_variables(script: UserScript | None) -> bool:
+    """Whether it may set variables before it imports torch: a standby launch would have imported it without them."""
+    pattern = rb"putenv|environ(\[[^]]*\] *=|\.setdefault|\.update)"
+    return bool(script and script.file and re.search(pattern, script.file.read_bytes()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

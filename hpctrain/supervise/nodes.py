@@ -1,0 +1,72 @@
+"""`Allocation`: the nodes of the Slurm job in which a supervisor runs, and which of them still answer."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from hpctrain.launch.environment import for_launcher, slurm_job_id, slurm_node
+
+_SECONDS_TO_ANSWER = 20.0
+_STEPS_AT_ONCE = 16
+
+
+class Allocation:
+    """Outside of a Slurm job it has no nodes.
+
+    Attributes:
+        nodes: those that are not lost, in Slurm's order.
+    """
+
+    def __init__(self, name: str, nodes: Sequence[str]) -> None:
+        """`name`: of the supervisor."""
+        self._name = name
+        self.nodes = list(nodes)
+
+    def sweep(self, launch: int | None) -> list[str]:
+        """Run `sweep.py` on the nodes; returns those that are lost, and drops them. Launch 0 only tests them.
+
+        If none answers, the fault is Slurm's, or the job is being ended: then none counts as lost.
+        """
+        if self.nodes in ([], [slurm_node()]):
+            return []
+        answered = self._answers(launch, self.nodes)
+        # A step may fail as a whole for one node. And a node that was only slow gets a second chance.
+        with ThreadPoolExecutor(_STEPS_AT_ONCE) as pool:
+            silent = [[node] for node in self.nodes if node not in answered]
+            answered = answered.union(*pool.map(partial(self._answers, launch), silent))
+        lost = [node for node in self.nodes if node not in answered] if answered else []
+        self.nodes = [node for node in self.nodes if node not in lost]
+        return lost
+
+    def is_preempted(self) -> bool:
+        """At a preemption Slurm sends TERM to the ranks some time before the batch script."""
+        job = slurm_job_id() if self.nodes else None
+        return job is not None and bool(re.search(r" PreemptTime=\d", _output(["scontrol", "show", "job", job])))
+
+    def _answers(self, launch: int | None, nodes: Sequence[str]) -> set[str]:
+        step = ["srun", "--overlap", "--mpi=none", "--ntasks-per-node=1", *step_options(nodes, len(nodes))]
+        command = [sys.executable, "-m", "hpctrain.supervise.sweep", self._name]
+        return set(nodes) & set(_output([*step, *command, *([] if launch is None else [str(launch)])]).split())
+
+
+def step_options(nodes: Sequence[str], ranks: int) -> list[str]:
+    """Those of srun for so many ranks on these nodes."""
+    return [f"--nodelist={','.join(nodes)}", f"--nodes={len(nodes)}", f"--ntasks={ranks}"]
+
+
+def _output(command: Sequence[str]) -> str:
+    """What it prints in time."""
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SECONDS_TO_ANSWER, env=for_launcher()
+        )
+    except subprocess.TimeoutExpired as late:
+        return (late.stdout or b"").decode(errors="replace")
+    except OSError:
+        return ""
+    return done.stdout.decode(errors="replace")

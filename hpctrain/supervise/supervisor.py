@@ -1,0 +1,294 @@
+"""`Supervisor`: starts the ranks, and decides what follows when they end.
+
+    completed, stopped on request, bad input      ends with 0, 75, 2
+    killed rank, crash, stall, lost node          ends what is left, tests the nodes, starts again
+
+A launcher may return 0 after the loss of a node, so it is summary.json that tells how a run has ended.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from hpctrain.comm.available_memory import free_memory
+from hpctrain.comm.local.exit_status import describe_exit
+from hpctrain.errors import HpctrainError, InputError, Preempted
+from hpctrain.launch.supervision import OpenedRun, Orders, Supervision, version_of
+from hpctrain.printable import say
+from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run_dir.restarts import Restart, RestartHistory
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.supervise.guard import Guard
+from hpctrain.supervise.launch import Launch, Program, RankPlacement
+from hpctrain.supervise.nodes import Allocation
+from hpctrain.supervise.stalls import StallCheck
+from hpctrain.supervise.sweep import memory_of
+from hpctrain.whole_file import read_json_object, write_json
+
+STARTS_WITHOUT_PROGRESS = 3
+STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, HpctrainError.exit_code
+
+_LOOK_SECONDS = 0.2
+_ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
+_SECONDS_AFTER_FAILURE = 60.0  # for the ranks to print it and end
+_SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
+_SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass
+_SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, would only repeat that work
+_SECONDS_TO_OPEN = 3600.0  # for the ranks of a job to connect
+_STANDBY_BYTES = 2**30  # free memory for each standby rank, which takes about a third of it
+
+
+@dataclass(frozen=True)
+class RestartPolicy:
+    """The options of the command; `restarts` None: any number."""
+
+    ranks: int
+    min_ranks: int = 1
+    spare_nodes: int = 0
+    restarts: int | None = None
+    standby: bool = True
+    after_stalls: bool = True
+
+
+@dataclass
+class Outcome:
+    """How a launch has ended.
+
+    Attributes:
+        code: of the launcher; None if the supervisor has ended it.
+        cause: of a failure.
+        runs: that it has opened.
+        summary: of the last of them, if this launch has written it.
+        step, saved: see `Supervision.read_progress`.
+    """
+
+    code: int | None = None
+    cause: str = ""
+    runs: list[OpenedRun] = field(default_factory=list)
+    summary: dict[str, Any] = field(default_factory=dict)
+    step: int = 0
+    saved: int = 0
+    seconds: float = 0.0
+
+    @classmethod
+    def so_far(cls, files: Supervision, code: int | None, seconds: float) -> Outcome:
+        """By the files of a launch."""
+        runs, summary = files.read_runs(), None
+        if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) != runs[-1].old_summary:
+            summary = read_json_object(path)
+        return cls(code, "", runs, summary or {}, *files.read_progress(), seconds)
+
+    @property
+    def status(self) -> str:
+        """That of the summary; empty without one."""
+        return str(self.summary.get("status", ""))
+
+
+class Supervisor:
+    """Runs a program to its end."""
+
+    def __init__(self, name: str, folder: Path, program: Program, policy: RestartPolicy, nodes: list[str]) -> None:
+        """`name`: unique among supervisors; `folder`: see `Supervision`; `nodes`: of the Slurm job, with the spares."""
+        self._name, self._folder, self._program, self._policy = name, folder, program, policy
+        self._allocation, self._num_nodes = Allocation(name, nodes), len(nodes)
+        self._orders = Orders(began=time.time())
+        self._stop = StopRequest()
+        self._num_launches = self._idle_starts = 0
+        self._standby: Launch | None = None
+        self._reached = (1, 0)  # the number of runs, and the saved step of the last one
+        self._stalled_at: tuple[int, int] | None = None
+        self._patience = 1.0
+        self._node_test_seconds = _SECONDS_BEFORE_NODE_TEST
+
+    def run(self) -> int:
+        """Returns the exit code. Raises EnvironmentProblem if nothing can be launched."""
+        guard = Guard(self._name, self._folder)
+        try:
+            with self._stop:
+                while True:
+                    guard.watch(self._allocation.nodes)
+                    launch = self._start()
+                    try:
+                        outcome = self._attend(launch)
+                    finally:
+                        launch.end()
+                    if (code := self._judge(launch, outcome)) is not None:
+                        return code
+        finally:
+            self._end_standby()
+            guard.watch(self._allocation.nodes)
+            guard.close()
+
+    def _start(self) -> Launch:
+        placement, standby = self._placement(), self._standby
+        if standby and (standby.placement != placement or standby.exit_code() is not None):
+            self._end_standby()
+        standby, self._standby = self._standby, None
+        files = standby.files if standby else self._next_files()
+        self._orders.launch = files.launch
+        files.write_orders(self._orders)
+        return standby or Launch(self._name, files, self._program, placement)
+
+    def _next_files(self) -> Supervision:
+        self._num_launches += 1
+        memory = "" if self._policy.restarts == 0 else str(memory_of(self._name))
+        return Supervision(self._folder, self._num_launches, memory)
+
+    def _placement(self) -> RankPlacement:
+        """As many whole replicas as the nodes that are left can take."""
+        policy, nodes = self._policy, self._allocation.nodes
+        if len(nodes) == self._num_nodes and not policy.spare_nodes:
+            return RankPlacement(policy.ranks)
+        per_node = -(-policy.ranks // (self._num_nodes - policy.spare_nodes))
+        ranks = min(policy.ranks, per_node * len(nodes))
+        ranks -= ranks % max((run["ranks_per_replica"] for run in self._orders.runs), default=1)
+        return RankPlacement(ranks, tuple(nodes[: -(-ranks // per_node)]), per_node)
+
+    def _attend(self, launch: Launch) -> Outcome:
+        """Return when the launch has ended, or must be ended."""
+        started = stepless_at = sound_at = time.monotonic()
+        stalls, asked_at = StallCheck(started, self._patience), 0.0
+        while True:
+            code, now = launch.exit_code(_LOOK_SECONDS), time.monotonic()
+            outcome = Outcome.so_far(launch.files, code, now - started)
+            stepless_at = stepless_at if outcome.step else now
+            sound_at = sound_at if outcome.status == "failed" else now
+            if code is not None or now - sound_at > _SECONDS_AFTER_FAILURE:
+                return outcome
+            if cause := self._trouble(launch, outcome, stalls):
+                outcome.cause = cause
+                return outcome
+            if self._stop and now - asked_at > _ASK_SECONDS and outcome.status != "preempted":
+                launch.ask_to_stop()
+                asked_at = now
+            if now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status and self._wants_standby(outcome):
+                self._standby = Launch(self._name, self._next_files(), self._program, launch.placement, is_standby=True)
+
+    def _trouble(self, launch: Launch, outcome: Outcome, stalls: StallCheck) -> str:
+        """Why a launch that is still running must be ended; empty if it goes on."""
+        now = time.monotonic()
+        if outcome.summary.get("rank_killed"):  # the others would take seconds to end
+            return _error_of(outcome)
+        if not outcome.runs and not self._program.is_script and outcome.seconds > _SECONDS_TO_OPEN:
+            return f"the ranks have not connected in {_SECONDS_TO_OPEN:.0f} s"
+        if outcome.runs and not outcome.status:
+            stall = stalls.cause(outcome.runs[-1], (outcome.step, outcome.saved), now)
+            if stall and self._policy.after_stalls:
+                if self._stalled_at == (place := (len(outcome.runs), outcome.step or outcome.saved)):
+                    self._patience *= 10  # it may be the pace of the program, such as an evaluation on one rank
+                self._stalled_at = place
+                return stall
+        if stalls.silent_seconds(now) > self._node_test_seconds:
+            lost = self._allocation.sweep(0)
+            if used := [node for node in lost if node in (launch.placement.nodes or lost)]:
+                return _loss_of(used)
+            self._node_test_seconds *= 2
+        return ""
+
+    def _wants_standby(self, outcome: Outcome) -> bool:
+        policy = self._policy
+        if self._standby or self._stop or not policy.standby or len(self._orders.restarts) == policy.restarts:
+            return False
+        per_node = policy.ranks / max(1, self._num_nodes - policy.spare_nodes)
+        return bool(outcome.runs and outcome.runs[-1].imports) and free_memory() > per_node * _STANDBY_BYTES
+
+    def _end_standby(self) -> None:
+        if self._standby:
+            self._standby.end()
+            self._standby = None
+
+    def _judge(self, launch: Launch, outcome: Outcome) -> int | None:
+        """The exit code; None if the ranks are started again."""
+        policy, code, is_script = self._policy, outcome.code, self._program.is_script
+        if outcome.status == "completed" and not is_script:
+            return 0
+        if outcome.status == "preempted" or (code == STOPPED and outcome.status != "failed"):
+            return STOPPED
+        if code == BAD_INPUT:
+            if launch.placement.ranks < policy.ranks and not outcome.step:
+                return _said(f"the run cannot be continued on {launch.placement.ranks} ranks", STOPPED)
+            return BAD_INPUT
+        is_done = code == 0 and outcome.status == "completed"
+        if not is_done and (self._stop or self._allocation.is_preempted()):
+            return STOPPED  # the request has killed the ranks; their checkpoints are complete
+        lost = self._allocation.sweep(launch.files.launch)
+        lost = [node for node in lost if node in (launch.placement.nodes or lost)]
+        if not lost and is_done:
+            return 0
+        if not lost and is_script and code == 0 and not outcome.runs:
+            return _said(
+                "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/howto/run.md", BAD_INPUT
+            )
+        outcome.cause = _loss_of(lost) if lost else outcome.cause or _error_of(outcome)
+        return self._after_failure(outcome)
+
+    def _after_failure(self, outcome: Outcome) -> int | None:
+        policy, orders = self._policy, self._orders
+        for place, run in enumerate(outcome.runs):
+            known = orders.runs[place]["ranks_per_replica"] if place < len(orders.runs) else 1
+            kept = {"dir": run.dir, "resumes": run.resumes, "ranks_per_replica": max(known, run.ranks_per_replica)}
+            orders.runs[place : place + 1] = [kept]
+        reached = (len(outcome.runs), outcome.saved)
+        self._idle_starts = 0 if reached > self._reached else self._idle_starts + 1
+        self._reached = max(reached, self._reached)
+        ranks = self._placement().ranks
+        if ranks < policy.min_ranks:
+            return _said(f"{outcome.cause}; {ranks} ranks are left, and --min-ranks is {policy.min_ranks}", STOPPED)
+        if why := self._why_not_again(outcome):
+            self._write_failure(f"{outcome.cause}; {why}")
+            has_own_code = outcome.code is not None and 0 < outcome.code < 126 and outcome.code != STOPPED
+            return _said(f"{outcome.cause}; {why}", outcome.code if outcome.code and has_own_code else FAILED)
+        if self._stop:
+            return STOPPED
+        restart = Restart(time.time(), outcome.cause, outcome.step, ranks)
+        orders.restarts.append((max(0, len(orders.runs) - 1), asdict(restart)))
+        _said(f"{outcome.cause}; restart {len(orders.restarts)}, on {ranks} rank{'s' * (ranks > 1)}")
+        return None
+
+    def _why_not_again(self, outcome: Outcome) -> str:
+        if outcome.code == STOPPED:
+            return "the run has given up"
+        if self._idle_starts >= STARTS_WITHOUT_PROGRESS:
+            return f"giving up after {STARTS_WITHOUT_PROGRESS} starts without progress"
+        if not outcome.runs and self._program.is_script and outcome.seconds > _SECONDS_OF_SET_UP:
+            return "the script had not opened its run"
+        # On a cluster MPI may fail to connect by chance: that is no restart of a run.
+        is_retry = not self._orders.runs and self._num_nodes > 0
+        if self._policy.restarts is not None and len(self._orders.restarts) >= self._policy.restarts and not is_retry:
+            return f"giving up, since --restarts is {self._policy.restarts}"
+        return ""
+
+    def _write_failure(self, error: str) -> None:
+        """Killed ranks write no summary. That of a completed run stays."""
+        if not (runs := self._orders.runs):
+            return
+        run_dir = RunDir(Path(runs[-1]["dir"]))
+        before = read_json_object(run_dir.summary) or {}
+        history = RestartHistory.read(run_dir) or RestartHistory(self._orders.began)
+        history.add(Restart(**fields) for place, fields in self._orders.restarts if place == len(runs) - 1)
+        if before.get("status") != "completed":
+            with suppress(HpctrainError):  # a full disk may be the cause
+                history.write(run_dir)
+                write_json(run_dir.summary, {**before, "status": "failed", "error": error, **history.summary()})
+
+
+def _error_of(outcome: Outcome) -> str:
+    if outcome.status == "failed":
+        return str(outcome.summary.get("error", "the run has failed")).partition("\n")[0]
+    when = "after" if outcome.status else "in" if outcome.runs else "before"
+    return f"the launcher {describe_exit(outcome.code or 0)} {when} the run"
+
+
+def _loss_of(nodes: list[str]) -> str:
+    return f"lost node{'s' * (len(nodes) > 1)} {', '.join(nodes)}"
+
+
+def _said(message: str, code: int = 0) -> int:
+    with suppress(OSError):  # the terminal may be closed
+        say(f"hpctrain: supervisor: {message}", file=sys.stderr)
+    return code

@@ -1,0 +1,68 @@
+"""Ends the processes that a supervisor has started on this node, and removes their shared memory.
+
+    python -m hpctrain.supervise.sweep NAME [LAUNCH]
+
+A launcher may leave ranks behind, in sessions of their own. They are known by a variable with the name of their
+supervisor and the number of their launch. The command prints the name of its node, and so is also the test of a node.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from hpctrain.launch.environment import LAUNCH, slurm_node
+from hpctrain.printable import say
+
+MEMORY = Path("/dev/shm")
+PREFIX = "hpctrain-supervisor-"
+
+_SECONDS_TO_DIE = 30.0  # a process may wait for a disk, or release the memory of a GPU
+
+
+def memory_of(name: str, launch: int | None = None) -> Path:
+    """The folder of a supervisor in the memory of each node; that for the files of MPI in one launch."""
+    folder = MEMORY / f"{PREFIX}{name}"
+    return folder if launch is None else folder / f"launch-{launch}"
+
+
+def sweep(name: str, launch: int | None = None) -> bool:
+    """For one launch, or for all and their snapshots. Returns whether all processes have ended."""
+    mark = f"\0{LAUNCH}={name}/".encode() + (b"" if launch is None else b"%d\0" % launch)
+    deadline, dying = time.monotonic() + _SECONDS_TO_DIE, set[int]()
+    while dying := {*filter(_is_alive, dying), *(marked := _marked(mark))}:
+        for pid in marked:
+            with suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        if time.monotonic() > deadline:
+            break
+        time.sleep(0.01)
+    shutil.rmtree(memory_of(name, launch), ignore_errors=True)
+    return not dying
+
+
+def _marked(mark: bytes) -> list[int]:
+    found = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError):  # it has ended, or is another user's
+            if mark in b"\0" + Path("/proc", pid, "environ").read_bytes():
+                found.append(int(pid))
+    return found
+
+
+def _is_alive(pid: int) -> bool:
+    """A dying process loses its environment first, and holds its locks until its last thread has ended."""
+    try:
+        state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+        return state not in b"ZX" or len(os.listdir(f"/proc/{pid}/task")) > 1
+    except (OSError, IndexError):
+        return False
+
+
+if __name__ == "__main__" and sweep(sys.argv[1], *map(int, sys.argv[2:])):
+    say(slurm_node())

@@ -1,0 +1,53 @@
+"""A loop without torch whose last rank fails: `failing_loop.py HOW@STEP ...`, each once; `HOW@STEP!` each time."""
+
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+
+import hpctrain
+
+
+def fail(how):
+    if how == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif how == "launcher":
+        os.kill(os.getppid(), signal.SIGKILL)
+    elif how == "crash":
+        raise RuntimeError("a bit has flipped")
+    elif how == "input":
+        raise hpctrain.DataError("sample 7 is no image")
+    elif how == "standby":
+        while not any(b"supervise.standby" in line for line in children_of_supervisor()):
+            time.sleep(0.1)
+        fail("kill")
+    elif how == "pause":
+        while not run.stop_request:
+            time.sleep(0.05)
+        return
+    threading.Event().wait()
+
+
+def children_of_supervisor():
+    supervisor = Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
+    children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split()
+    return [Path(f"/proc/{child}/cmdline").read_bytes() for child in children]
+
+
+with hpctrain.Run("loop", "checkpoint.every_steps=4", "run.curves=false") as run:
+    Path(f"launch-{os.getpid()}").write_text(f"{os.environ['HPCTRAIN_LAUNCH']} {' '.join(sys.orig_argv)}")
+    total = np.zeros(1)
+    run.track(total=total)
+    for step in run.steps(20):
+        for fault in sys.argv[1:] if run.world.rank == run.world.size - 1 else ():
+            how, when = fault.rstrip("!").split("@")
+            if step == int(when) and (fault.endswith("!") or not Path(fault).exists()):
+                Path(fault).touch()
+                fail(how)
+        total += run.world.all_reduce(np.full(1, float(step)))
+        run.step(loss=1 / (1 + step))
+    run.log(total=total[0])
