@@ -63,6 +63,11 @@ class DeviceTransport:
         if self.size > 1:
             calls.recorder.device_queues.append(self._queue)
 
+    @property
+    def num_collectives(self) -> int:
+        """Those that this rank has queued."""
+        return self._calls.number
+
     def all_reduce(self, array: Any, op: Op = Op.SUM) -> DeviceWork:
         """Combine the arrays of all ranks, in place."""
         if self.size == 1 or not array.nbytes:
