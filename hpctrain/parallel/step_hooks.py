@@ -139,6 +139,9 @@ class JoinHooks(Protocol):
 
     has_batch: bool
 
+    def before_send(self) -> None:
+        """Called if a bucket may be sent before `begin_average`."""
+
     def begin_average(self) -> None:
         """Called before gradients are averaged over all ranks. All ranks."""
 
@@ -153,6 +156,9 @@ class EvenSteps:
     """Implements `JoinHooks`: a rank with an empty batch counts with a gradient of zero."""
 
     has_batch = True
+
+    def before_send(self) -> None:
+        """Does nothing."""
 
     def begin_average(self) -> None:
         """Does nothing."""

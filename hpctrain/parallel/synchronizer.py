@@ -253,7 +253,7 @@ class Synchronizer:
         except BaseException:
             self._trainable.end_failed_pass()
             if loop_gradients:
-                self._has_raised = self._has_raised or self._passes > 0
+                self._has_raised = self._has_raised or self._passes > 0 or self._started
                 loop_gradients.forget()
             raise
         finally:
@@ -292,6 +292,7 @@ class Synchronizer:
         temporary = self.plan.gradient_sync.temporary_buffers
         may_leave = self._started or bool(temporary and not temporary.last_for_step)
         if may_leave and self.plan.gradient_sync.overlaps_backward:
+            self.join_hooks.before_send()
             may_leave = self._trainable.before_send(number)
         if may_leave:
             self.plan.gradient_sync.start(number)
@@ -306,7 +307,24 @@ class Synchronizer:
             self._average()
             self.plan.gradient_sync.skip_step_unless_finite(self._buffers)
         elif self._loop_gradients:
+            if self._passes == self.plan.num_passes:
+                self._start_the_rest()
             self._loop_gradients.end_pass()
+
+    def _start_the_rest(self) -> None:
+        """After the last pass, start the buckets that it has not filled, although the loop averages later.
+
+        Other ranks may have started them. Their hosts would hang in any call that waits for the whole GPU, such as
+        cudaFree, if this one first waited for them.
+        """
+        plan, sync = self.plan, self.plan.gradient_sync
+        is_early = plan.transport and sync.overlaps_backward and not sync.temporary_buffers
+        if is_early and plan.placement.num_stages == 1 and not self._has_raised:
+            self.join_hooks.before_send()
+            self._trainable.complete_buffers()
+            self._started = True
+            for number in range(len(self._trainable.buckets)):
+                sync.start(number)
 
     def drop_pass(self) -> None:
         """A pass raised an exception on this rank.
@@ -433,6 +451,8 @@ class Synchronizer:
             for _ in range(self._passes, self.plan.num_passes):
                 self.plan.gradient_sync.end_round()
             self._passes = self.plan.num_passes
+        elif number and self._loop_gradients:
+            self._start_the_rest()
 
     def step_without_batch(self) -> None:
         """Make a step with the gradients of the other ranks. All ranks; the others make an ordinary step."""

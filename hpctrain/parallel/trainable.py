@@ -220,6 +220,9 @@ class Trainable(Protocol):
     def before_send(self, number: int) -> bool:
         """Complete the gradient buffer of a full bucket. Returns whether it may be sent before the pass ends."""
 
+    def complete_buffers(self) -> None:
+        """Complete all gradient buffers, which the next `collect` then leaves alone. Only with `LoopGradients`."""
+
     def end_failed_pass(self) -> None:
         """If a pass has raised an exception, make sure that `BackwardHooks.raised` is not called later."""
 

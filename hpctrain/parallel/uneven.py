@@ -122,11 +122,18 @@ class UnevenSteps:
         self._comm: Communicator = group.comm.split(0, group.rank)
         self.has_batch = True
         self._ranks: list[int] = []  # ranks with a batch in this step
+        self._is_counted = False  # whether they are known before the average
 
     @property
     def num_steps(self) -> int:
         """Number of completed steps."""
         return self._synchronizer.num_steps
+
+    def before_send(self) -> None:
+        """With a transport, ranks without a batch must learn of the step first: GPUs would wait for theirs."""
+        if self.plan.transport and not self._is_counted:
+            self._count()
+            self._is_counted = True
 
     def begin_average(self) -> None:
         """Determine which ranks have a batch; ranks without one already know."""
@@ -135,8 +142,9 @@ class UnevenSteps:
                 "hpctrain.uneven() only supports one backward pass per step, but this is the second since the last "
                 "optimizer.step(): add the losses, and call backward() once"
             )
-        if self.has_batch:
+        if self.has_batch and not self._is_counted:
             self._count()
+        self._is_counted = False
 
     def correct(self, means: Iterable[Any]) -> None:
         """The means were divided by the number of all ranks that read batches."""

@@ -181,6 +181,9 @@ class NnTrainable:
             self._parameters[slot.index].gradient is self._gradients[slot.index] for slot in self._cuts[number]
         )
 
+    def complete_buffers(self) -> None:
+        """Does nothing: layers add to them."""
+
     def end_failed_pass(self) -> None:
         """Does nothing: the next pass notices it, in the same thread."""
 

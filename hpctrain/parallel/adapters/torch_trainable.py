@@ -142,6 +142,7 @@ class TorchTrainable:
         self._learns_parts = plan.transport is not None and not plan.gradient_sync.temporary_buffers
         self._computed: set[torch.Tensor] = set()  # in that pass
         self._in_parts: set[int] = set()  # their buckets, which are sent after backward
+        self._are_complete = False  # whether the gradient buffers are, for the next average
         self._dropping = threading.RLock()
         self._is_partial = False  # whether the last pass was that of a reentrant checkpoint, for some layers only
         self._pass: weakref.ref[Any] | None = None  # called by autograd at the end of a pass
@@ -238,6 +239,12 @@ class TorchTrainable:
         return True
 
     @on_plain_tensors
+    def complete_buffers(self) -> None:
+        """Missing gradients are 0."""
+        if not self._are_complete:
+            self._marks, self._are_complete = self._gradients.collect(), True
+
+    @on_plain_tensors
     def collect(self, *, adds_to_means: bool = False) -> Notes:
         """Fills in gradients that autograd did not compute.
 
@@ -248,7 +255,8 @@ class TorchTrainable:
         typed = self._typed
         are_left = typed.has_earlier if typed else not adds_to_means and self._gradients.are_old()
         is_partial = self._is_partial or bool(typed and typed.has_other_passes)
-        marks = self._marks = self._gradients.collect()
+        self.complete_buffers()
+        marks, self._are_complete = self._marks, False
         is_whole, has_changed = any(marks) and not is_partial, self._combines_buffers and self._buffers.has_news()
         flags = is_whole, 1, self._has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])

@@ -20,6 +20,7 @@ from hpctrain.job.settings import Model, Optimizer
 from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.build import build_optimizer
+from hpctrain.parallel.registry import synchronizer_of
 
 pytestmark = pytest.mark.filterwarnings(
     "error::pytest.PytestUnraisableExceptionWarning",
@@ -111,3 +112,30 @@ def test_asynchronous_servers_of_one_worker_make_the_steps_of_numpy(on_gpus: Gro
     settings = {**OWN_ORDER[0], "dedicated_servers": True, "num_servers": on_gpus.size - 1}
     for array, expected in zip(trained(on_gpus, cupy, settings), trained(on_gpus, np, settings), strict=True):
         np.testing.assert_allclose(array, expected, rtol=1e-10, atol=1e-12)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(3)
+def test_replicas_send_during_backward_and_check_weights_rarely(on_gpus: Group) -> None:
+    model = build_nn(Model(kind="mlp", hidden=[7]), cupy, input_shape=(5,), num_outputs=3, seed=0, dtype="float64")
+    optimizer = build_optimizer(Optimizer(name="momentum", lr=0.05), model.named_parameters())
+    hpctrain.distribute(model, optimizer, group=on_gpus, bucket_bytes=200, clip_norm=0.1)
+    first, *_ = (layer for layer in model.layers if layer.named_parameters())
+    sent = []
+    for module in (model, first):
+        module.before_backward(lambda: sent.append(on_gpus.traffic.bytes_sent))
+    first_bucket = synchronizer_of(model, "").trainable.buckets[0].weights
+    first_bucket *= 1 + on_gpus.rank
+
+    def train(steps: int) -> None:
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model.backward(model.forward(cupy.ones((4, 5))))
+            optimizer.step()
+
+    with cupy.cuda.counted() as counts:
+        train(17)
+    assert not counts
+    assert sent[-1] - sent[-2] >= first_bucket.nbytes
+    with pytest.raises(hpctrain.errors.ModelError, match="ranks have different weights"):
+        train(1)

@@ -14,10 +14,15 @@ from torch.utils.checkpoint import checkpoint
 
 import hpctrain
 from hpctrain import Group
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.reader import read
 from hpctrain.collectives.device.torch_backend import TorchNccl
 from hpctrain.errors import ModelError
+from hpctrain.job.settings import Checkpoint
 from hpctrain.parallel.adapters import torch_trainable
 from hpctrain.parallel.registry import synchronizer_of
+from hpctrain.run.checkpoint_saver import CheckpointSaver
+from hpctrain.run.model_state import ModelState
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
 
 pytestmark = pytest.mark.filterwarnings("ignore:no gradient of")
@@ -81,6 +86,7 @@ def loss_with_reentrant_checkpoints(model: nn.Sequential, rank: int, step: int) 
     return model[3:](hidden).square().mean()
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize("loss", [plain_loss, loss_with_unused_layers, loss_with_reentrant_checkpoints])
 @pytest.mark.parametrize(
     ("passes", "settings"),
@@ -112,6 +118,23 @@ def test_clipped_steps_and_norms_are_those_of_one_process(group, device, loss, p
             own_optimizer.step()
             assert 0.05 < hpctrain.gradient_norm(model) == pytest.approx(norm, rel=1e-10)
     assert_close(model.parameters(), alone.parameters())
+
+
+def test_ranks_start_all_buckets_before_the_loop_goes_on(group, device) -> None:
+    """Also with unused parameters or no samples: otherwise a host that waits for its whole GPU would hang."""
+    model, alone = perceptron(device), perceptron(device)
+    with distributed(model, group, read_gradients=False) as optimizer:
+        for step in range(3):
+            optimizer.zero_grad()
+            loss_with_unused_layers(model, group.rank, step).backward()
+            synchronizer_of(model, "").plan.gradient_sync.wait_for_started()
+            group.barrier()
+            hpctrain.gradient_norm(model)
+        optimizer.zero_grad()
+        inputs = batch(model, 0)[: 0 if group.rank else 2]
+        hpctrain.forward_backward(model, lambda outputs, _: outputs.square().mean(1), inputs, inputs)
+        plain_loss(alone, 0, 0).backward()
+        assert_close([gradient.clone() for gradient in gradients(model)], gradients(alone))
 
 
 def test_two_models_with_hooks_in_one_pass_do_not_mix_their_buckets(group, device) -> None:
@@ -185,12 +208,13 @@ class Buffered(nn.Linear):
         return super().forward(x)
 
 
-def test_buffers_and_statistics_are_those_of_the_host_also_with_uneven_batches(world, group, device) -> None:
+@pytest.mark.parametrize("read_gradients", [True, False])
+def test_buffers_are_those_of_the_host_also_with_uneven_batches(world, group, device, read_gradients) -> None:
     found = []
     for ranks, where in ((group, device), (world.group, torch.device("cpu"))):
         model = convolutions(where).append(Buffered().to(where))
         constant, seen = model[-1].constant.clone(), []
-        with distributed(model, ranks) as optimizer, hpctrain.uneven(model):
+        with distributed(model, ranks, read_gradients=read_gradients) as optimizer, hpctrain.uneven(model):
             for step in range(3 + group.rank):
                 make_step(model, optimizer, batch(model, group.rank, step, (4, 4)))
                 seen += [buffer.clone() for buffer in model.buffers()]
@@ -282,6 +306,7 @@ def test_the_default_size_of_buckets(group, device, settings, mebibytes) -> None
     hpctrain.close(model)
 
 
+@pytest.mark.many_cases
 @pytest.mark.parametrize(
     "settings",
     [
@@ -430,3 +455,18 @@ def test_the_fallback_to_host_memory_warns_and_averages(world, device, monkeypat
         assert all(torch.equal(tensor, ranks.broadcast(tensor.clone())) for tensor in tensors)
     assert ["go through host memory" in str(warning.message) for warning in caught] == [True] * (ranks.rank == 0)
     ranks.close()
+
+
+@pytest.mark.parametrize(("compression", "is_kept"), [("none", True), ("int8", False)])
+def test_state_by_buckets_is_not_resumed_in_another_format(world, group, device, folder, compression, is_kept) -> None:
+    host, model = convolutions(torch.device("cpu")), convolutions(device).to(memory_format=torch.channels_last)
+    with distributed(host, world.group, compression=compression) as optimizer:
+        make_step(host, optimizer, batch(host, group.rank, 0, (4, 4)))
+        state = ModelState(synchronizer_of(host, ""))
+        path = CheckpointSaver(Checkpoint(), Folder(folder), world.comm).save(
+            1, layout := state.layout(), state.snapshots()
+        )
+    with distributed(model, group, compression=compression):
+        messages = ModelState(synchronizer_of(model, "")).load(read(path, world.comm), layout)
+    assert ["another memory format" in message for message in messages] == [True] * (not is_kept)
+    assert_close(model.parameters(), host.parameters(), rtol=0, atol=0)

@@ -79,8 +79,10 @@ class DeviceAllReduce(PrivateGradientBuffers):
         self._queue.wait()
 
     def finish(self, notes: Notes) -> None:
-        """The hosts sum the notes first: if their calls differ they raise an error, before a stream waits for ever."""
+        """All buffers start before the hosts meet, and the stream only waits if they have made the same call."""
         if self._group.size > 1:
+            for number in range(len(self._gradient_buffers)):
+                self.start(number)
             self._group.all_reduce(notes, Op.SUM)
             self._queue.finish(len(self._gradient_buffers))
 
