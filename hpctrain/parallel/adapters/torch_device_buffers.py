@@ -71,10 +71,12 @@ class DeviceBuffers(Buffers):
         """Without a wait of the host."""
         here = self._writable()
         once = self._choose(here) if any_news else []
-        alike: dict[tuple[bool, torch.device], list[torch.Tensor]] = {}
+        alike: dict[tuple[bool, bool, torch.device], list[torch.Tensor]] = {}
         for name in (*self._in_every_step, *once):
-            alike.setdefault((here[name].is_floating_point(), here[name].device), []).append(here[name])
-        for (is_floating, _), tensors in alike.items():
+            tensor = here[name]
+            kind = tensor.is_floating_point(), tensor.dtype == torch.float64, tensor.device
+            alike.setdefault(kind, []).append(tensor)
+        for (is_floating, _, _), tensors in alike.items():
             (self._write_mean if is_floating else self._write_first)(tensors)
         self._stamps |= {name: Stamp.of(here[name]) for name in {*once, *self._touched} if name in here}
         self._touched.clear()
@@ -99,7 +101,7 @@ class DeviceBuffers(Buffers):
         own = _joined(tensors).double()
         total = own.clone() if self._group.rank < self._num_readers else torch.zeros_like(own)
         mean = self._group.all_reduce(total, Op.SUM) / self._num_readers
-        if any(tensor.dtype == torch.float64 for tensor in tensors):  # their mean would round constants
+        if tensors[0].dtype == torch.float64:  # their mean would round constants
             largest, negated_smallest = self._group.all_reduce(torch.stack([own, -own]), Op.MAX)
             mean = torch.where(largest == -negated_smallest, own, mean)
         _fill(tensors, mean)
@@ -156,6 +158,6 @@ def _fill(tensors: Sequence[torch.Tensor], flat: torch.Tensor) -> None:
     """The inverse of `_joined`. Through `data`: autograd may have kept constants, and would refuse changed ones."""
     if all(tensor.dtype == tensors[0].dtype for tensor in tensors):
         flat = flat.to(tensors[0].dtype)  # then one kernel copies all
-    parts = flat.split([tensor.numel() for tensor in tensors])
+    parts = torch.split(flat, [tensor.numel() for tensor in tensors])
     shaped = [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
     torch._foreach_copy_([tensor.data for tensor in tensors], shaped)
