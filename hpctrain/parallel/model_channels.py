@@ -20,8 +20,12 @@ class ModelChannel:
         """`like`: an array that the group's transports carry. All ranks."""
         self._group = group
         taken = group.comm.gather_objects({other._number for other in _IN_USE if other._group is group})
-        self._number: int = next(number for number in count() if not any(number in own for own in taken))
-        self.transport = group.transport(like, f"model {self._number}")
+        for number in (number for number in count() if not any(number in own for own in taken)):
+            self._number: int = number
+            self.transport = group.transport(like, f"model {number}")
+            # After an error, an earlier model may have left buckets that only some ranks have started.
+            if self.transport is None or all(group.all_equal(self.transport.num_collectives)):
+                break
         _IN_USE.add(self)
 
     def release(self) -> None:

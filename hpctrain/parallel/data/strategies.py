@@ -134,9 +134,9 @@ def _all_reduce(inputs: StrategyInputs) -> Components:
         return _sharded(inputs)
     group, settings = inputs.group, inputs.settings
     compresses = settings.compression != "none"
-    is_on_device = inputs.transport or is_on_gpu(inputs.model)
+    is_private = settings.gradient_sync == "auto" and (inputs.transport or is_on_gpu(inputs.model))
     # On one node, ranks that share memory would have nothing to compress.
-    asked = "replicated" if is_on_device or (compresses and group.num_nodes == 1) else settings.gradient_sync
+    asked = "replicated" if is_private or (compresses and group.num_nodes == 1) else settings.gradient_sync
     obstacle = "" if asked == "replicated" else _why_not_shared(inputs)
     if asked == "replicated" or obstacle:
         notes = [f"ranks do not share the memory of weights and gradients: {obstacle}"] if obstacle else []

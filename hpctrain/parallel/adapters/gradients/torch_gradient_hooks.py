@@ -309,7 +309,8 @@ class _Trial:
         """Empty if they are not tensors."""
         copies = {term: tensor.clone() for term, tensor in values.items()}
         args, kwargs = each_tensor((self.args, self.kwargs), lambda x: copies[x] if isinstance(x, GradientTerm) else x)
-        with torch.random.fork_rng(devices=[]), suppress(RuntimeError, ValueError):  # such as a tensor as a bool
+        gpus = {tensor.device for tensor in copies.values() if tensor.is_cuda}
+        with torch.random.fork_rng(devices=[*gpus]), suppress(RuntimeError, ValueError):  # such as a tensor as a bool
             result = self.func(*args, **kwargs)
             return [*tensors_in(result)] if self.target is None else [copies[self.target]]
         return []

@@ -6,10 +6,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from math import isfinite
 from typing import Any, Protocol, TypeVar
 
-from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
@@ -181,9 +179,7 @@ class StatelessGradientSync:
         """Does nothing."""
 
     def skip_step_unless_finite(self, means: Sequence[Any]) -> None:
-        """Only looks at them if there is a state."""
-        if self.state() and not all(isfinite(library_of(mean).norm(mean)) for mean in means):
-            self.skip_step()
+        """Does nothing."""
 
     def rescale(self, factor: float) -> None:
         """Does nothing."""
