@@ -68,7 +68,7 @@ test-all: FEWER_CASES :=
 test-all: test  ## make test with every case in every world, and more examples
 
 UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST) $(FEWER_EXAMPLES) $(FEWER_LAUNCHES) tests/unit
-test-unit: $(TEST_READY)  ## no MPI: a process on each core; GPU tests on the stand-in for CuPy
+test-unit: $(TEST_READY) $(VENV)/cupy-wheel/.ready  ## no MPI: a process on each core; GPU tests on the stand-in for CuPy
 	$(IN_VENV) $(call SIDE_BY_SIDE,PYTHONPATH=tests/without_gpu python -m pytest -m gpu tests/gpu,$(UNIT))
 
 PARALLEL := -m pytest tests/parallel --ranks 4 --all-worlds $(SLOWEST)
@@ -111,7 +111,8 @@ bench: $(TEST_READY)  ## the benchmarks of this machine: some minutes
 	$(IN_VENV) python -m benchmarks.memory
 	$(IN_VENV) python -m benchmarks.waiting
 
-bench-gpu: $(GPU_READY)  ## the benchmark of arrays on GPUs: some minutes
+bench-gpu: .venv-gpu/.ready-mpi,torch  ## steps beside DDP and FSDP2 over NCCL, and sums on each path: some minutes
+	$(IN_GPU_VENV) python -m benchmarks.gpu_step_time
 	$(IN_GPU_VENV) python -m benchmarks.gpu_collectives
 
 tune: $(TEST_READY) .venv-mpich/.ready  ## measure new tables for algorithm="auto": an hour on an idle machine
@@ -132,6 +133,11 @@ clean:  ## remove the created files, except runs/
 .venv/.ready-%: .venv/.made $(PACKAGE)
 	.venv/bin/python -m pip install --no-compile -c constraints.txt -e '.[$*]'
 	.venv/bin/python -m compileall -qq -j 0 -x '/tests?/' .venv/lib || true
+	@touch $@
+
+# The real CuPy, which tests compare calls with. In a folder of its own, where `import cupy` does not find it.
+$(VENV)/cupy-wheel/.ready: $(TEST_READY)
+	$(VENV)/bin/python -m pip install -c constraints.txt --no-deps --no-compile --upgrade --target $(@D) cupy-cuda13x cuda-pathfinder
 	@touch $@
 
 # For system tests under MPICH: without torch.

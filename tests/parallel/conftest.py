@@ -66,6 +66,7 @@ class Needs(NamedTuple):
         return fits_launch and fits_size and (place.has_mpi or not self.mpi)
 
 
+IS_EMULATED = "cuda_emulator" in sys.modules  # by `-p cuda_emulator`
 LARGEST_WORLD = 4  # of those that `make test` runs
 PLACES = [Place(has_mpi, size) for size in range(1, LARGEST_WORLD + 1) for has_mpi in (True, False)]
 IN_EVERY_WORLD = {
@@ -114,6 +115,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if size != asked:  # e.g. worlds of one, because the launcher belongs to another MPI
         raise pytest.UsageError(f"started with {asked} ranks, and found a world of {size} ({world.comm.library})")
     config.stash[JOINED] = {size: world}
+    if IS_EMULATED:
+        os.environ["HF_HUB_OFFLINE"] = "1"  # with a GPU, transformers asks the Hub for kernels
+        assert world.group.device.type == "cuda"  # which makes it current
     if config.getoption("--all-worlds"):
         for fewer in range(size - 1, 0, -1):
             part = world.group.split(color=rank < fewer)
@@ -189,7 +193,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_first = _case(item) == first_cases[_function(item)]  # no test is without any
         is_shared_out = config.getoption("--share-out") and _is_of_another(item, needs, here, is_first)
         is_here = everybody.rank < here.size and needs.fit(here, everybody.size) and not is_shared_out
-        lacks_emulator = item.get_closest_marker("emulated") and "cuda_emulator" not in sys.modules
+        lacks_emulator = item.get_closest_marker("emulated") and not IS_EMULATED
         (kept if is_here and not lacks_emulator else left_out).append(item)
     items[:] = sorted(kept, key=_size, reverse=True)
     config.hook.pytest_deselected(items=left_out)
@@ -264,7 +268,7 @@ def _on_nodes(group: Group, num_nodes: int) -> Iterator[Group]:
 
     from hpctrain import Group
 
-    placed = Group(SeveralNodes(group.comm, num_nodes), device_path=group.device_path)
+    placed = Group(SeveralNodes(group.comm.split(0, group.rank), num_nodes), device_path=group.device_path)
     yield placed
     placed.close()
 

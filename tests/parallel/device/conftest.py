@@ -26,10 +26,7 @@ def device(world: World) -> torch.device:
     """The GPU of this rank, which is current, or the CPU."""
     import torch
 
-    if "cuda_emulator" not in sys.modules:
-        return torch.device("cpu")
-    torch.cuda.set_device(world.group.rank)
-    return torch.device("cuda", world.group.rank)
+    return world.group.device if "cuda_emulator" in sys.modules else torch.device("cpu")
 
 
 @pytest.fixture(scope="module")
