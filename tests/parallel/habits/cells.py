@@ -166,7 +166,7 @@ def _compare(label: str, found: Any, expected: Any, rounding: float) -> Iterator
             if isinstance(wanted, torch.Tensor) or isinstance(value, torch.Tensor) or value != wanted:
                 yield f"{label}{path}: {value!r:.60} instead of {wanted!r:.60}"
             continue
-        value, wanted = (torch.as_tensor(each, dtype=torch.float64) for each in (value, wanted))
+        value, wanted = (torch.as_tensor(each, dtype=torch.float64).cpu() for each in (value, wanted))
         if value.shape != wanted.shape:
             yield f"{label}{path}: shape {tuple(value.shape)} instead of {tuple(wanted.shape)}"
         elif wanted.numel():

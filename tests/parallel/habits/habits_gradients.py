@@ -76,8 +76,11 @@ def clip_through_data(model, optimizer, loop):
 def clip_through_numpy(model, optimizer, loop):
     """Normalise each gradient through `p.grad.numpy()`."""
     for _ in steps(optimizer, loop):
-        for g in (p.grad.numpy() for p in model.parameters() if p.grad is not None):
+        for p in (p for p in model.parameters() if p.grad is not None):
+            g = (p.grad if p.is_cpu else p.grad.cpu()).numpy()
             g /= (g**2).sum() ** 0.5 + 0.1
+            if not p.is_cpu:
+                p.grad.copy_(torch.from_numpy(g))
 
 
 @habit()
@@ -110,11 +113,11 @@ def cancel_one_gradient(model, optimizer, loop):
 @habit(works=everywhere)
 def grad_scaler(model, optimizer, loop):
     """`GradScaler`, with an overflow in one weight of the first layer."""
-    scaler, overflows = torch.amp.GradScaler("cpu", init_scale=64.0), []
-    scaler.scale(torch.ones(()))  # stages without the loss never call it
+    scaler, overflows = torch.amp.GradScaler(loop.device, init_scale=64.0), []
+    scaler.scale(torch.ones((), device=loop.device))  # stages without the loss never call it
 
     def overflow(gradient):
-        return gradient.index_fill(0, torch.tensor(0), torch.inf) if overflows else gradient
+        return gradient.index_fill(0, torch.tensor(0, device=loop.device), torch.inf) if overflows else gradient
 
     model.stem.weight.register_hook(overflow)
     for step, (x, y) in enumerate(loop.batches(3)):
@@ -129,7 +132,7 @@ def grad_scaler(model, optimizer, loop):
 @habit(model=sequential, optimizer=adamw, works=everywhere)
 def grad_scaler_unscale(model, optimizer, loop):
     """`GradScaler.unscale_` and the norm, with an overflow in one sample."""
-    scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=1)
+    scaler = torch.amp.GradScaler(loop.device, init_scale=64.0, growth_interval=1)
     for step, (x, y) in enumerate(loop.batches(3)):
         y[1, 0, 0] = torch.inf if step == 1 else 0.0
         optimizer.zero_grad()
@@ -146,7 +149,9 @@ def grad_scaler_unscale(model, optimizer, loop):
 def mask_in_gradient_hook(model, optimizer, loop):
     """A hook of a parameter that multiplies its gradient by a mask."""
     for block in model.blocks[:2]:
-        block.up.weight.register_hook(lambda gradient: gradient * torch.ones(loop.width, loop.width).tril())
+        block.up.weight.register_hook(
+            lambda gradient: gradient * torch.ones(loop.width, loop.width, device=loop.device).tril()
+        )
     loop.train()
 
 

@@ -45,7 +45,7 @@ def contrastive_loss(model, optimizer, loop):
 
     def loss_fn(outputs, targets):
         logits = outputs.flatten(1) @ targets.flatten(1).T
-        return functional.cross_entropy(logits, torch.arange(len(logits)), reduction="sum")
+        return functional.cross_entropy(logits, torch.arange(len(logits), device=loop.device), reduction="sum")
 
     loop.train(2, loss_fn)
 
@@ -99,7 +99,7 @@ def mean_over_real_tokens(model, optimizer, loop):
 @habit(model=sequential, works=everywhere)
 def weighted_samples(model, optimizer, loop):
     """A weighted mean of the losses of samples, in which one replica has no weight."""
-    weights = torch.arange(SAMPLES) % 2 * torch.linspace(1, 2, SAMPLES)
+    weights = (torch.arange(SAMPLES) % 2 * torch.linspace(1, 2, SAMPLES)).to(loop.device)
     for x, y in loop.batches():
         optimizer.zero_grad()
         loop.backward(lambda out, targets: (out - targets[0]).abs().mean((1, 2)) * targets[1], x, (y, weights), weights)

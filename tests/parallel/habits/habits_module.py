@@ -108,7 +108,7 @@ def call_one_layer(model, optimizer, loop):
     """Call one hidden layer by itself, and use its outputs."""
     loop.train(1)
     with torch.no_grad():
-        loop.note(model.blocks[1].up(torch.ones(2, loop.width)).softmax(-1).tolist(), "outputs")
+        loop.note(model.blocks[1].up(torch.ones(2, loop.width, device=loop.device)).softmax(-1).tolist(), "outputs")
     loop.train(1)
 
 

@@ -204,7 +204,7 @@ def resize_embedding(model, optimizer, loop):
     huggingface/transformers#26259
     """
     loop.train(1, cross_entropy)
-    larger = torch.zeros(TOKENS + 2, model.stem.weight.shape[1])
+    larger = torch.zeros(TOKENS + 2, model.stem.weight.shape[1], device=loop.device)
     larger[:TOKENS] = model.stem.weight.data
     loop.note(larger, "rows")
 
@@ -287,5 +287,5 @@ def same_dtype_again(model, optimizer, loop):
     pytorch/pytorch#114733
     """
     loop.train(1)
-    model.to("cpu").double()
+    model.to(loop.device).double()
     loop.train(1)

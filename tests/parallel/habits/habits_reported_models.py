@@ -189,7 +189,8 @@ class Rotates(Net):
 
     def forward(self, x):
         x = self.stem(x)
-        turns = torch.polar(torch.ones(()), torch.arange(x.shape[1])[:, None] * self.frequencies)
+        angles = torch.arange(x.shape[1], device=x.device)[:, None] * self.frequencies
+        turns = torch.polar(torch.ones((), device=x.device), angles)
         for block in self.blocks:
             x = torch.view_as_real(torch.view_as_complex(block(x).unflatten(-1, (-1, 2))) * turns).flatten(-2)
         return self.head(x)

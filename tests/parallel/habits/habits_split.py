@@ -63,9 +63,9 @@ def change_through_views(model, optimizer, loop):
         with torch.no_grad():
             layer.weight[layer.weight.abs() < 0.01] = 0
             layer.weight.view(-1)[::5].data.mul_(0.5)
-            layer.weight.masked_fill_(torch.ones(layer.weight.shape).tril(-3).bool(), 0.0)
+            layer.weight.masked_fill_(torch.ones(layer.weight.shape, device=loop.device).tril(-3).bool(), 0.0)
             layer.bias.chunk(4)[2].fill_(1.0)
-            torch.mul(layer.bias, torch.linspace(0, 1, len(layer.bias)), out=layer.bias)
+            torch.mul(layer.bias, torch.linspace(0, 1, len(layer.bias), device=loop.device), out=layer.bias)
         with torch.inference_mode():
             layer.weight.renorm_(2, 0, 0.5)
     loop.train(1)
@@ -132,7 +132,7 @@ def inner_step(model, optimizer, loop):
         optimizer.zero_grad()
         named = dict(model.named_parameters())
         gradients = torch.autograd.grad(mse_loss(model(x), y), [*named.values()], create_graph=True)
-        fast = {name: p - 0.1 * g for (name, p), g in zip(named.items(), gradients, strict=True)}
+        fast = {name: p - 0.002 * g for (name, p), g in zip(named.items(), gradients, strict=True)}
         mse_loss(torch.func.functional_call(model, fast, (x,)), y).backward()
         optimizer.step()
 
@@ -195,7 +195,9 @@ def hooks_on_first_rank(model, optimizer, loop):
 
 def with_mask(width):
     model = Net(width)
-    model.blocks[0].activation.register_forward_hook(lambda _, __, out: out.softmax(-1) * torch.arange(width))
+    model.blocks[0].activation.register_forward_hook(
+        lambda _, __, out: out.softmax(-1) * torch.arange(width, device=out.device)
+    )
     return model
 
 
@@ -231,7 +233,7 @@ class Keeping(Block):
 @habit(model=lambda width: Net(width, Keeping), works=with_calls)
 def penalty_on_attribute(model, optimizer, loop):
     """Penalties on activations in an attribute of a block, from one of its methods, and of a shared layer."""
-    kept, x = [], torch.linspace(-1, 1, 2 * loop.width).view(2, -1)
+    kept, x = [], torch.linspace(-1, 1, 2 * loop.width, device=loop.device).view(2, -1)
     model.blocks[0].activation.register_forward_hook(lambda _, __, output: kept.append(output))
 
     def penalty():
@@ -259,7 +261,7 @@ def penalty_on_list(model, optimizer, loop):
     """Penalties on activations that a block adds to a list, also on those of an earlier pass."""
     block = model.blocks[1]
     with torch.no_grad():
-        model(torch.ones(2, POSITIONS, FEATURES))
+        model(torch.ones(2, POSITIONS, FEATURES, device=loop.device))
 
     def penalty():
         return block.hidden[-1].std(-1).mean() + block.hidden[0].std() * block.last["pair"][1].std(-1).mean()

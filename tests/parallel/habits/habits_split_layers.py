@@ -263,7 +263,7 @@ class Encodes(nn.Module):
         self.encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(width, 4, width, 0.0, batch_first=True), 1)
 
     def forward(self, x):
-        padding = torch.arange(x.shape[1]) >= 2 + (x[:, :1, 0] > 0)
+        padding = torch.arange(x.shape[1], device=x.device) >= 2 + (x[:, :1, 0] > 0)
         return self.encoder(x, src_key_padding_mask=padding).masked_fill(padding[..., None], 0)
 
 
@@ -273,7 +273,7 @@ class Decodes(nn.Module):
         self.decoder = nn.TransformerDecoderLayer(width, 4, width, 0.0, batch_first=True, norm_first=True)
 
     def forward(self, x):
-        mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1])
+        mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1], device=x.device)
         return self.decoder(x, x.sin(), tgt_mask=mask, tgt_is_causal=True, memory_mask=mask.isinf())
 
 
@@ -382,7 +382,7 @@ class KeepsPadding(Encodes):
         nn.init.normal_(self.encoder.norm.bias)
 
     def forward(self, x):
-        return self.encoder(x, src_key_padding_mask=torch.arange(x.shape[1]) >= 2 + (x[:, :1, 0] > 0))
+        return self.encoder(x, src_key_padding_mask=torch.arange(x.shape[1], device=x.device) >= 2 + (x[:, :1, 0] > 0))
 
 
 @habit(model=partial(sequential, block=KeepsPadding), placements=OF_ENCODER, works=everywhere)

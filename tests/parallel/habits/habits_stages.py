@@ -149,7 +149,7 @@ def penalties_of_single_weights(model, optimizer, loop):
     for x, y in loop.batches():
         optimizer.zero_grad()
         loop.backward(squares, x, y)
-        penalty = torch.tensor(0.0)
+        penalty = torch.tensor(0.0, device=loop.device)
         for parameter, old in zip(model.parameters(), before, strict=True):
             penalty += parameter.norm() + 3 * ((parameter - old) ** 2).sum()
         penalty = penalty + torch.stack([parameter.square().mean() for parameter in model.parameters()]).sum()
@@ -210,7 +210,7 @@ class Encoder(nn.Module):
         self.encoder = nn.TransformerEncoder(layer, 4, nn.LayerNorm(width))
 
     def forward(self, x):
-        mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1], dtype=x.dtype)
+        mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1], dtype=x.dtype, device=x.device)
         return self.head(self.encoder(self.stem(x), mask))
 
 

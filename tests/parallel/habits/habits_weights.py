@@ -32,7 +32,7 @@ def orthogonality_penalty(model, optimizer, loop):
         optimizer.zero_grad()
         loss = mse_loss(model(x), y)
         for w in (model.blocks[0].up.weight, model.blocks[1].down.weight):
-            loss = loss + (w @ w.T - torch.eye(len(w))).square().mean()
+            loss = loss + (w @ w.T - torch.eye(len(w), device=loop.device)).square().mean()
         loss.backward()
         optimizer.step()
 

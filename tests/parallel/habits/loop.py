@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
+from io import BytesIO
 from typing import Any
 from unittest.mock import patch
 
@@ -22,6 +24,8 @@ from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.trainable import one_or_more
 
+DEVICE = "cuda" if "cuda_emulator" in sys.modules else "cpu"
+
 
 class Loop:
     """
@@ -29,9 +33,10 @@ class Loop:
         notes: what every rank must find as one process does, in order, with a label.
         steps: the gradients that each step of an optimizer got.
         rank: 0 in one process.
+        device: of models and batches, also in one process.
     """
 
-    rank, is_oracle = 0, True
+    rank, is_oracle, device = 0, True, DEVICE
 
     def __init__(self, habit: Habit, width: int) -> None:
         self.habit, self.width = habit, width
@@ -45,7 +50,7 @@ class Loop:
     def create(self, seed: int = 0) -> tuple[Any, Any]:
         """A new model and its optimizer, not distributed."""
         torch.manual_seed(seed)
-        model = self.habit.model(self.width)
+        model = self.habit.model(self.width).to(self.device)
         return model, self.habit.optimizer(model)
 
     def distribute(self, model: nn.Module, optimizer: Any) -> tuple[Any, Any]:
@@ -65,7 +70,10 @@ class Loop:
 
     def batch(self) -> tuple[Any, Any]:
         """Inputs and targets of a new global batch."""
-        return self.habit.data(self._data)
+        return self._draw(self._data)
+
+    def _draw(self, generator: torch.Generator) -> tuple[Any, Any]:
+        return tree_map_only(Tensor, lambda tensor: tensor.to(self.device), self.habit.data(generator))
 
     def batches(self, number: int = 2) -> Iterator[tuple[Any, Any]]:
         return (self.batch() for _ in range(number))
@@ -203,10 +211,7 @@ class MeshLoop(Loop):
         def rounded(tensor: Tensor) -> Tensor:
             return tensor.float() if self._is_mixed and tensor.is_floating_point() else tensor
 
-        return tree_map_only(Tensor, rounded, self.habit.data(generator))
-
-    def batch(self) -> tuple[Any, Any]:
-        return self._draw(self._data)
+        return tree_map_only(Tensor, rounded, super()._draw(generator))
 
     def mine(self, batch: Any) -> Any:
         number, count = hpctrain.replica(self.model)
@@ -232,7 +237,14 @@ class MeshLoop(Loop):
         return deepcopy(self.from_all_ranks(value if self.rank == 0 else None)[0])
 
     def from_all_ranks(self, value: Any) -> list[Any]:
-        return self._group.comm.gather_objects(value)
+        """As `torch.load` with a `map_location`: each rank has its own GPU."""
+        torch.save(value, file := BytesIO())
+
+        def here(storage: Any, location: str) -> Any:
+            return storage if location == "cpu" else storage.cuda()
+
+        files = self._group.comm.gather_objects(file.getvalue())
+        return [torch.load(BytesIO(saved), here, weights_only=False) for saved in files]
 
     def from_each_sample_once(self, value: Any) -> list[Any]:
         is_first = synchronizer_of(self.model, "a habit").plan.axes["tensor"].rank == 0

@@ -5,6 +5,7 @@ shell. The exit code is 1 if there is a fault.
 
     python tests/parallel/habits 'clip*' --mesh tensor 1f1b --width tiny --nodes two_nodes -v
     python tests/parallel/habits my_new_habit --record
+    PYTHONPATH=tests/without_gpu/cuda_emulator/autoload python tests/parallel/habits --sample 100   # on emulated GPUs
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ import hpctrain
 from habits import refusals
 from habits.cells import NODES, Cell, CellRun, cells_of, oracle
 from habits.habit import all_habits
+from habits.loop import DEVICE
 from habits.networks import WIDTHS
 from habits.random_cells import random_cell
 from hpctrain.comm.local.memory import LocalProcess, create
@@ -68,6 +70,8 @@ def _serve(cells: Sequence[Cell], process: LocalProcess, pipe: Connection) -> No
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # one that hangs would outlive the survey
     os.environ.update(with_local_process(process))
     world = join()
+    if DEVICE == "cuda":
+        assert world.group.device.index == process.rank  # which makes it current
 
     def report(stall: BaseException) -> None:
         """In a job, this error would end all ranks."""
@@ -219,8 +223,9 @@ def _warm_up(cells: Sequence[Cell]) -> None:
         import_module(".".join(parts).removesuffix(".__init__"))
     for module in ("torch._dynamo", "hpctrain.comm.local.communicator", "hpctrain.launch.watchdog"):
         import_module(module)
-    for habit in dict.fromkeys(cell.habit for cell in cells):
-        oracle(habit, "tiny")
+    if DEVICE == "cpu":  # a process that has used CUDA cannot fork
+        for habit in dict.fromkeys(cell.habit for cell in cells):
+            oracle(habit, "tiny")
     gc.freeze()
 
 

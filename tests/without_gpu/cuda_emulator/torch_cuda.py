@@ -87,6 +87,7 @@ def install() -> None:
     vars(torch.cuda.streams).update(Stream=Stream, Event=Event)
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = bindings._cuda_isCurrentStreamCapturing
     torch.backends.cudnn.is_acceptable = lambda tensor: False  # without the warning that cuDNN is missing
+    torch.backends.mha.set_fastpath_enabled(False)  # it uses nested tensors
     torch.UntypedStorage.__new__ = _new_storage
     torch.UntypedStorage.resize_ = _resize_storage
 
