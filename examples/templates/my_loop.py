@@ -25,8 +25,9 @@ options = parser.parse_args()
 
 with hpctrain.Run("my_loop", "checkpoint.every_minutes=10", dir=options.dir) as run:
     torch.manual_seed(run.seed)
-    training = run.loader(waves(1000), batch_size=64)  # over all ranks together
-    validation = run.loader(waves(200), batch_size=64, shuffle=False)
+    on_gpu = run.device.type == "cuda"
+    training = run.loader(waves(1000), batch_size=64, pin_memory=on_gpu)  # over all ranks together
+    validation = run.loader(waves(200), batch_size=64, shuffle=False, pin_memory=on_gpu)
 
     model = torch.nn.Sequential(torch.nn.Linear(2, 32), torch.nn.Tanh(), torch.nn.Linear(32, 1)).to(run.device)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -37,7 +38,8 @@ with hpctrain.Run("my_loop", "checkpoint.every_minutes=10", dir=options.dir) as 
 
     def losses(points: torch.Tensor, heights: torch.Tensor) -> torch.Tensor:
         """A value for each sample, not their mean."""
-        return (model(points.to(run.device)) - heights.to(run.device)).square().mean(1)
+        points, heights = points.to(run.device, non_blocking=True), heights.to(run.device, non_blocking=True)
+        return (model(points) - heights).square().mean(1)
 
     for _ in run.epochs(options.epochs):
         model.train()
