@@ -67,6 +67,7 @@ def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, dict[torch.T
         "dtype": torch.float32,
         "output_loading_info": True,
         "ignore_mismatched_sizes": True,
+        "use_kernels": False,  # on a GPU, each rank would download code from the hub, and run it
     }
     kind = auto._model_mapping[type(config)]
     kind = kind[0] if isinstance(kind, tuple) else kind
