@@ -44,7 +44,9 @@ def train(world, folder, repository):
         trainer.synchronizer.close()
         lines = map(json.loads, (folder / name / "metrics.jsonl").read_text().splitlines())
         kinds = ("loss", "accuracy", "norm")
-        return trainer, {(line["step"], key): x for line in lines for key, x in line.items() if key.endswith(kinds)}
+        return trainer, {
+            (line["step"], key): x for line in lines for key, x in line.items() if key.endswith(kinds) and x is not None
+        }
 
     return run
 
@@ -216,7 +218,6 @@ def test_auto_plans_with_the_memory_of_the_gpu(train, emulator, device, monkeypa
 def test_links_are_timed_through_the_transport(nodes, emulator, monkeypatch):
     monkeypatch.setattr(node_model, "_LONG_GPU_BYTES", 2**16)
     gpu, sent = use_gpu("torch", "cuda", nodes), nodes.traffic.bytes_sent
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)  # as under Slurm's --gpus-per-task=1
     with emulator.counted() as counts:
         found = node_model.time_nodes(nodes, gpu)
     assert counts.bytes_to_host < FEW_NUMBERS < 2**16 < nodes.traffic.bytes_sent - sent
@@ -228,9 +229,10 @@ def test_links_are_timed_through_the_transport(nodes, emulator, monkeypatch):
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @cases("", "model.lora.r=2", "parallel.shard=parameters", "parallel.tensor=ALL", "parallel.pipeline=ALL")
-def test_causal_lm_and_its_export(train, steps, group, folder, kind, settings):
+def test_causal_lm_and_its_export(train, steps, group, folder, monkeypatch, kind, settings):
     from safetensors.torch import load_file
 
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)  # on a GPU, transformers may ask for kernels
     if group.rank == 0:
         save_model(folder / "model", kind)
         write_jsonl(folder / "a.jsonl", [{"text": text} for text in texts(70)])

@@ -105,9 +105,10 @@ def test_deferred_weights_come_to_the_gpu_with_the_values_of_the_cpu(group, devi
     }
     model, _ = hpctrain.distribute(model, torch.optim.Adam(model.parameters()), group=group, **options[axis])
     assert {weights.device for weights in model.parameters()} == {device}
+    found = {name: weights.cpu() for name, weights in hpctrain.state_dict(model)["model"].items()}
     hpctrain.close(model)
     assert not any(vars(weights).keys() & {"to", "cuda"} for weights in model.parameters())
-    torch.testing.assert_close(model.cpu().state_dict(), expected.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(found, expected.state_dict(), rtol=0, atol=0)
 
 
 def test_deferred_weights_cannot_change_their_dtype_on_the_way(group, device):
