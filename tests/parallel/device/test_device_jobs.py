@@ -67,8 +67,8 @@ def steps(emulator, monkeypatch):
         yield counted
 
 
-def check_budget(step):
-    assert step.host_waits == 1, "\n".join(step.waits)
+def check_budget(step, of_model=0):
+    assert step.host_waits == 1 + of_model, "\n".join(step.waits)
     assert step.bytes_to_host < FEW_NUMBERS
 
 
@@ -247,4 +247,5 @@ def test_causal_lm_and_its_export(train, steps, group, folder, monkeypatch, kind
         assert checkpoint_command(["export", str(folder / name), str(out), "--format", "pretrained"]) == 0
         exported.append(load_file(min(out.glob("*.safetensors"))))
     torch.testing.assert_close(*exported)
-    check_budget(steps[0])
+    # In each forward pass, transformers looks on the host whether sequences are packed.
+    check_budget(steps[0], of_model=sum("masking_utils.py" in wait for wait in steps[0].waits))
