@@ -268,7 +268,8 @@ def _on_nodes(group: Group, num_nodes: int) -> Iterator[Group]:
 
     from hpctrain import Group
 
-    placed = Group(SeveralNodes(group.comm.split(0, group.rank), num_nodes), device_path=group.device_path)
+    comm = SeveralNodes(group.comm.split(0, group.rank), num_nodes)
+    placed = Group(comm, device_path=group.device_path, parent=group if IS_EMULATED else None)  # ranks keep their GPU
     yield placed
     placed.close()
 

@@ -123,6 +123,8 @@ class HostViews {
   }
 
   Tensor on_device(const Tensor& result) {
+    TORCH_CHECK_NOT_IMPLEMENTED(result.layout() == kStrided && !result.is_nested(), "the emulator lacks ", name);
+    if (result._is_zerotensor()) return on_device(result.new_zeros(result.sizes()));  // it has no memory
     for (auto& [tensor, view] : views)
       if (result.is_same(view)) return tensor;
     for (auto& [tensor, view] : views)
