@@ -14,13 +14,11 @@ class HpctrainError(Exception):
         exit_code: of the job.
         is_everywhere: whether all ranks are known to raise it, so that only rank 0 prints it.
         is_consequence: whether another rank has raised the cause, and so should print it first.
-        is_rank_killed: whether its cause is a rank that a signal has ended.
     """
 
     exit_code = 1
     is_everywhere = False
     is_consequence = False
-    is_rank_killed = False
 
 
 class InputError(HpctrainError):

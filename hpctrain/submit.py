@@ -82,6 +82,17 @@ def _parser() -> Parser:
     size.add_argument("--cores-per-rank", type=positive, metavar="N", help="default: an equal share of a node")
     size.add_argument("--gpus-per-node", type=count, metavar="N", help="default: the site's, for a job on GPUs")
     size.add_argument("--time", default="", help="time limit in Slurm's notation: 2:00:00, 1-12; 0: none")
+    failures = parser.add_argument_group("after a failure")
+    failures.add_argument(
+        "--spare-nodes", type=count, default=0, metavar="N", help="further nodes, which replace lost ones"
+    )
+    failures.add_argument(
+        "--min-ranks", type=positive, default=0, metavar="M", help="with fewer left, requeue (default: 1)"
+    )
+    failures.add_argument(
+        "--restarts", type=count, metavar="K", help="the most (default: any number, while there is progress)"
+    )
+    failures.add_argument("--standby", action="store_true", help="keep the next launch waiting, with its imports done")
     where = parser.add_argument_group("where")
     add_site_flags(where)
     where.add_argument("--container", default="", metavar="IMAGE", help="run in this Apptainer image")
@@ -135,6 +146,11 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         log=str(log_pattern(job.run.name, given.array, site)),
         snapshot=given.snapshot,
         script=script,
+        host_python=sys.executable if given.container else "",
+        spare_nodes=given.spare_nodes,
+        min_ranks=given.min_ranks,
+        restarts=given.restarts,
+        standby=given.standby,
     )
     if script is None:
         check(batch, job.run, job.parallel)
@@ -176,8 +192,9 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
     if obstacle := queue.why_not_now(script, options):
         partition = last_option(batch, site, "--partition", "-p")
         there = queue.num_nodes(partition, last_option(batch, site, "--clusters", "--cluster", "-M"))
-        if batch.nodes > there > 0:
-            raise EnvironmentProblem(f"--nodes {batch.nodes} would wait forever: the partition has {there}")
+        if batch.nodes + batch.spare_nodes > there > 0:
+            spares = f" --spare-nodes {batch.spare_nodes}" if batch.spare_nodes else ""
+            raise EnvironmentProblem(f"--nodes {batch.nodes}{spares} would wait forever: the partition has {there}")
         _warn(f"this job will wait until the nodes have changed: {obstacle}")
     log = Path(batch.log)
     try:

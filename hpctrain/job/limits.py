@@ -111,6 +111,9 @@ LENGTHS: Mapping[str, int] = {
 FLAGS: Mapping[str, float] = {
     "--ranks": RANKS,
     "--nodes": RANKS,
+    "--min-ranks": RANKS,
+    "--spare-nodes": RANKS,
+    "--restarts": ANY,
     "--fit": RANKS,
     "--largest": RANKS,
     "--ranks-per-node": RANKS_OF_A_NODE,

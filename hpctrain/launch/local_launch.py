@@ -20,6 +20,7 @@ from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.environment import with_local_process
+from hpctrain.launch.supervision import tell_failure
 from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
 
@@ -167,6 +168,8 @@ class _Ranks:
             if self.failure is None and (code or aborts):
                 is_explained = aborts or code in (InputError.exit_code, Preempted.exit_code)
                 self.failure = _FailedRank(rank, self._memory.size, pid, code, is_explained)
+                if code < 0:
+                    tell_failure(f"rank {rank} {describe_exit(code)}", is_rank_killed=True)
         if any(self._memory.aborts(rank) for rank in ended):
             self.kill()  # first: a rank that learned of the ending would report it as a second error
         for rank, code in ended.items():

@@ -3,18 +3,20 @@
 orders.json     the supervisor: which launch may run, which runs it continues, and the failures so far
 runs-N.json     rank 0 of launch N: the runs that it has opened; a script may have several
 progress-N      rank 0 of launch N, after each step: the steps that its last run has made and saved
+failure-N.json  the first process of launch N that knows of a failure
 """
 
 from __future__ import annotations
 
+import json
 import socket
 import struct
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from hpctrain.job.describe import written
 from hpctrain.launch.environment import supervision_variables
 from hpctrain.whole_file import read_json_object, write_json
 
@@ -87,6 +89,11 @@ class Supervision:
         """It holds `runs` of rank 0."""
         return self.folder / f"runs-{self.launch}.json"
 
+    @property
+    def failure_file(self) -> Path:
+        """See `tell_failure`."""
+        return self.folder / f"failure-{self.launch}.json"
+
     def snapshots(self) -> Path | None:
         """The folder for snapshots of the next run that this process opens, on this node."""
         return Path(self.memory, socket.gethostname(), f"run-{len(self.runs) + 1}") if self.memory else None
@@ -127,7 +134,16 @@ def restart_settings() -> list[str]:
     """The settings with which the next run of this process continues that of a failed launch."""
     if (own := supervision()) is None or not (runs := own.read_orders().runs[len(own.runs) :]):
         return []
+    from hpctrain.job.describe import written  # slow, and the local launcher imports this module
+
     return [f"run.dir={written(runs[0]['dir'])}", *(["run.resume=auto"] if runs[0]["resumes"] else [])]
+
+
+def tell_failure(cause: str, exit_code: int = 1, *, is_rank_killed: bool = False) -> None:
+    """Launchers do not keep exit codes, and take seconds to end the ranks. Any rank, any thread."""
+    if own := supervision():
+        with suppress(OSError), own.failure_file.open("x", encoding="utf-8") as file:
+            file.write(json.dumps({"cause": cause, "exit_code": exit_code, "is_rank_killed": is_rank_killed}))
 
 
 def version_of(path: Path) -> str:

@@ -68,12 +68,12 @@ class PeerWatch:
             return
         self.set_state(_HAS_REPORTED)
         who = f"rank {self._rank} of {self._size} (process {self._pid}) on {socket.gethostname()}"
-        loss = CommunicationError(
-            f"{who} ended without an error message: it was killed, or crashed in compiled code. It may "
-            "have run out of memory: see dmesg, and the memory limit of the container or job"
+        then(
+            CommunicationError(
+                f"{who} ended without an error message: it was killed, or crashed in compiled code. It may "
+                "have run out of memory: see dmesg, and the memory limit of the container or job"
+            )
         )
-        loss.is_rank_killed = True
-        then(loss)
 
 
 def _pid_namespace() -> str:

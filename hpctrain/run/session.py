@@ -10,8 +10,9 @@ from typing import Any
 from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, StoreUnavailableError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.supervision import tell_failure
 from hpctrain.launch.world import World
-from hpctrain.resilience.fatal import end_for_lost_rank, end_world
+from hpctrain.resilience.fatal import end_for_lost_rank, end_world, exit_code
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.run.reporters.rank_log import log_file
 from hpctrain.run_dir.run_dir import RunDir
@@ -70,6 +71,7 @@ class Session:
                 end_world(stall, world.comm, run_dir.rank_log(world.group.rank))
 
         def after_loss(loss: CommunicationError) -> None:
+            tell_failure(str(loss).partition(": ")[0], is_rank_killed=True)
             self.write_failure(loss)
             log.error("%s", loss)
             end_for_lost_rank(loss, world.comm)
@@ -95,8 +97,8 @@ class Session:
             "world_size": group.size,
             "num_nodes": group.num_nodes,
             "strategy": self.strategy,
-            **({"rank_killed": True} if isinstance(error, HpctrainError) and error.is_rank_killed else {}),
         }
+        tell_failure(str(summary["error"]), exit_code(error))
         if run_dir is None:
             return summary
         writes = self.owns_summary or not run_dir.summary.exists()

@@ -38,6 +38,8 @@ class SupervisedRun(Reporter):
         supervision.runs.append(self._run)
         if rank:
             return
+        if place:
+            supervision.failure_file.unlink(missing_ok=True)  # the script has caught it
         orders = supervision.read_orders()
         self._history = RestartHistory.read(run_dir) or RestartHistory(time.time() if place else orders.began)
         self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted == place)

@@ -9,6 +9,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import HpctrainError, InputError
@@ -18,6 +19,7 @@ from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.supervise.launch import Program
 from hpctrain.supervise.supervisor import RestartPolicy, Supervisor
 from hpctrain.supervise.sweep import memory_of
@@ -48,22 +50,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parser() -> Parser:
     parser = Parser("python -m hpctrain.supervise", description=_DESCRIPTION, epilog=_EPILOG)
-    add = parser.add_argument
-    add("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
-    add("--ranks", type=positive, required=True, metavar="N")
-    add("--min-ranks", type=positive, default=1, metavar="M", help="the fewest after the loss of nodes (default: 1)")
-    add("--spare-nodes", type=count, default=0, metavar="N", help="nodes of the Slurm job that wait to replace others")
-    add("--restarts", type=count, metavar="K", help="the most (default: any number, while the run makes progress)")
-    add(
+    parser.add_argument("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
+    parser.add_argument("--ranks", type=positive, required=True, metavar="N")
+    parser.add_argument(
+        "--min-ranks", type=positive, default=1, metavar="M", help="the fewest after the loss of nodes (default: 1)"
+    )
+    parser.add_argument(
+        "--spare-nodes", type=count, default=0, metavar="N", help="nodes of the Slurm job that wait to replace others"
+    )
+    parser.add_argument(
+        "--restarts", type=count, metavar="K", help="the most (default: any number, while the run makes progress)"
+    )
+    parser.add_argument(
         "--launcher",
         type=shlex.split,
         metavar="COMMAND",
         help="local, or mpirun or srun with their options (default: local; in a Slurm job of several nodes mpirun)",
     )
-    add(
+    parser.add_argument(
         "--python", type=shlex.split, metavar="COMMAND", help="that of the ranks, as in a container (default: this one)"
     )
-    add(
+    parser.add_argument(
         "--standby",
         action=argparse.BooleanOptionalAction,
         help="keep the next launch waiting with its imports done, if memory allows (default: outside of Slurm)",
@@ -78,13 +85,13 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)
     settings, named = list(request.overrides), JobSource(None, request.overrides, is_empty=True)
-    if (run_dir := named.value("run.dir")) and "run.resume" not in named.given and Path(run_dir).exists():
-        settings.append("run.resume=auto")  # the same command continues
+    run_dir = named.value("run.dir")
+    if run_dir and _continues(RunDir(Path(run_dir).expanduser()), is_told="run.resume" in named.given):
+        settings.append("run.resume=auto")
     python = given.python or [sys.executable]
     if script:
         script.partial_job(settings)
-        if not given.python:
-            script.check(has_this_python=True)
+        replace(script, arguments=()).check(has_this_python=not given.python)  # they are stored nowhere
         words = script.words[len(script.options) :]
         program = Program(launcher, [*python, *script.options], words, {SETTINGS: shlex.join(settings)}, True)
     else:
@@ -110,6 +117,11 @@ def _check(given: argparse.Namespace, nodes: Sequence[str]) -> None:
             f"--spare-nodes {given.spare_nodes} needs mpirun or srun in a Slurm job of more nodes, but there are "
             f"{len(nodes)}"
         )
+
+
+def _continues(run_dir: RunDir, *, is_told: bool) -> bool:
+    """The same command continues its run, as after a requeue. Its run.resume only holds until there is a checkpoint."""
+    return run_dir.has_checkpoint if is_told else run_dir.checkpoints.exists()
 
 
 def _sets_variables(script: UserScript | None) -> bool:

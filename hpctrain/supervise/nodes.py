@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ from hpctrain.launch.environment import for_launcher, slurm_job_id, slurm_node
 
 _SECONDS_TO_ANSWER = 20.0
 _STEPS_AT_ONCE = 16
+_NAME_OF_NODE = ("printenv", "SLURMD_NODENAME")
 
 
 class Allocation:
@@ -28,17 +30,23 @@ class Allocation:
         self.nodes = list(nodes)
 
     def sweep(self, launch: int | None) -> list[str]:
-        """Run `sweep.py` on the nodes; returns those that are lost, and drops them. Launch 0 only tests them.
+        """Run `sweep.py` on the nodes, as a `test`."""
+        arguments = [self._name] if launch is None else [self._name, str(launch)]
+        return self.test([sys.executable, "-m", "hpctrain.supervise.sweep", *arguments])
+
+    def test(self, command: Sequence[str] = _NAME_OF_NODE) -> list[str]:
+        """Returns the nodes that are lost, and drops them. `command` prints the name of its node.
 
         If none answers, the fault is Slurm's, or the job is being ended: then none counts as lost.
         """
         if self.nodes in ([], [slurm_node()]):
             return []
-        answered = self._answers(launch, self.nodes)
-        # A step may fail as a whole for one node. And a node that was only slow gets a second chance.
+        answered = _answers(command, self.nodes)
+        # A step may fail as a whole for one node. And a node on which Python is slow to start is not lost.
+        alone = ["sh", "-c", f'{shlex.join(_NAME_OF_NODE)}; exec "$@"', "sh", *command]
         with ThreadPoolExecutor(_STEPS_AT_ONCE) as pool:
             silent = [[node] for node in self.nodes if node not in answered]
-            answered = answered.union(*pool.map(partial(self._answers, launch), silent))
+            answered = answered.union(*pool.map(partial(_answers, alone), silent))
         lost = [node for node in self.nodes if node not in answered] if answered else []
         self.nodes = [node for node in self.nodes if node not in lost]
         return lost
@@ -48,10 +56,10 @@ class Allocation:
         job = slurm_job_id() if self.nodes else None
         return job is not None and bool(re.search(r" PreemptTime=\d", _output(["scontrol", "show", "job", job])))
 
-    def _answers(self, launch: int | None, nodes: Sequence[str]) -> set[str]:
-        step = ["srun", "--overlap", "--mpi=none", "--ntasks-per-node=1", *step_options(nodes, len(nodes))]
-        command = [sys.executable, "-m", "hpctrain.supervise.sweep", self._name]
-        return set(nodes) & set(_output([*step, *command, *([] if launch is None else [str(launch)])]).split())
+
+def _answers(command: Sequence[str], nodes: Sequence[str]) -> set[str]:
+    step = ["srun", "--overlap", "--mpi=none", "--ntasks-per-node=1", *step_options(nodes, len(nodes))]
+    return set(nodes) & set(_output([*step, *command]).split())
 
 
 def step_options(nodes: Sequence[str], ranks: int) -> list[str]:

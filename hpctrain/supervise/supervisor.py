@@ -33,11 +33,13 @@ from hpctrain.whole_file import read_json_object, write_json
 STARTS_WITHOUT_PROGRESS = 3
 STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, HpctrainError.exit_code
 
+_OWN_CODES = range(126)  # launchers report signals with others
+_WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/howto/run.md"
 _LOOK_SECONDS = 0.2
 _ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
-_SECONDS_AFTER_FAILURE = 60.0  # for the ranks to print it and end
+_SECONDS_AFTER_FAILURE = 60.0  # for the ranks of a job to end; a script may have caught it
 _SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
-_SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass
+_SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass, for a while
 _SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, would only repeat that work
 _SECONDS_TO_OPEN = 3600.0  # for the ranks of a job to connect
 _STANDBY_BYTES = 2**30  # free memory for each standby rank, which takes about a third of it
@@ -64,16 +66,20 @@ class Outcome:
         cause: of a failure.
         runs: that it has opened.
         summary: of the last of them, if this launch has written it.
+        failure: see `tell_failure`.
         step, saved: see `Supervision.read_progress`.
+        lost: nodes on which it ran.
     """
 
     code: int | None = None
     cause: str = ""
     runs: list[OpenedRun] = field(default_factory=list)
     summary: dict[str, Any] = field(default_factory=dict)
+    failure: dict[str, Any] = field(default_factory=dict)
     step: int = 0
     saved: int = 0
     seconds: float = 0.0
+    lost: list[str] = field(default_factory=list)
 
     @classmethod
     def so_far(cls, files: Supervision, code: int | None, seconds: float) -> Outcome:
@@ -81,7 +87,8 @@ class Outcome:
         runs, summary = files.read_runs(), None
         if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) != runs[-1].old_summary:
             summary = read_json_object(path)
-        return cls(code, "", runs, summary or {}, *files.read_progress(), seconds)
+        failure = read_json_object(files.failure_file)
+        return cls(code, "", runs, summary or {}, failure or {}, *files.read_progress(), seconds)
 
     @property
     def status(self) -> str:
@@ -157,7 +164,7 @@ class Supervisor:
             code, now = launch.exit_code(_LOOK_SECONDS), time.monotonic()
             outcome = Outcome.so_far(launch.files, code, now - started)
             stepless_at = stepless_at if outcome.step else now
-            sound_at = sound_at if outcome.status == "failed" else now
+            sound_at = sound_at if outcome.failure and not self._program.is_script else now
             if code is not None or now - sound_at > _SECONDS_AFTER_FAILURE:
                 return outcome
             if cause := self._trouble(launch, outcome, stalls):
@@ -172,7 +179,7 @@ class Supervisor:
     def _trouble(self, launch: Launch, outcome: Outcome, stalls: StallCheck) -> str:
         """Why a launch that is still running must be ended; empty if it goes on."""
         now = time.monotonic()
-        if outcome.summary.get("rank_killed"):  # the others would take seconds to end
+        if outcome.failure.get("is_rank_killed"):  # the others would take seconds to end
             return _error_of(outcome)
         if not outcome.runs and not self._program.is_script and outcome.seconds > _SECONDS_TO_OPEN:
             return f"the ranks have not connected in {_SECONDS_TO_OPEN:.0f} s"
@@ -184,10 +191,12 @@ class Supervisor:
                 self._stalled_at = place
                 return stall
         if stalls.silent_seconds(now) > self._node_test_seconds:
-            lost = self._allocation.sweep(0)
-            if used := [node for node in lost if node in (launch.placement.nodes or lost)]:
-                return _loss_of(used)
+            outcome.lost = self._lost_by(launch, self._allocation.test())
+            if outcome.lost:
+                return "lost nodes"
             self._node_test_seconds *= 2
+        elif outcome.step and stalls.silent_seconds(now) < _LOOK_SECONDS:
+            self._node_test_seconds = max(_SECONDS_BEFORE_NODE_TEST, self._node_test_seconds - _LOOK_SECONDS)
         return ""
 
     def _wants_standby(self, outcome: Outcome) -> bool:
@@ -209,23 +218,29 @@ class Supervisor:
             return 0
         if outcome.status == "preempted" or (code == STOPPED and outcome.status != "failed"):
             return STOPPED
-        if code == BAD_INPUT:
+        if code == BAD_INPUT or (code != 0 and outcome.failure.get("exit_code") == BAD_INPUT):
             if launch.placement.ranks < policy.ranks and not outcome.step:
                 return _said(f"the run cannot be continued on {launch.placement.ranks} ranks", STOPPED)
             return BAD_INPUT
-        is_done = code == 0 and outcome.status == "completed"
-        if not is_done and (self._stop or self._allocation.is_preempted()):
+        # What a script does outside of its runs is its own affair, unless a signal has ended it.
+        has_ended_itself = is_script and code in _OWN_CODES and not outcome.failure.get("is_rank_killed")
+        is_over = has_ended_itself and (outcome.status == "completed" or (code == 0 and bool(outcome.status)))
+        lacks_run = has_ended_itself and code == 0 and not outcome.runs
+        if not is_over and ((self._stop and not lacks_run) or self._allocation.is_preempted()):
             return STOPPED  # the request has killed the ranks; their checkpoints are complete
-        lost = self._allocation.sweep(launch.files.launch)
-        lost = [node for node in lost if node in (launch.placement.nodes or lost)]
-        if not lost and is_done:
-            return 0
-        if not lost and is_script and code == 0 and not outcome.runs:
-            return _said(
-                "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/howto/run.md", BAD_INPUT
-            )
-        outcome.cause = _loss_of(lost) if lost else outcome.cause or _error_of(outcome)
+        outcome.lost += self._lost_by(launch, self._allocation.sweep(launch.files.launch))
+        if outcome.lost:
+            outcome.cause = f"lost node{'s' * (len(outcome.lost) > 1)} {', '.join(outcome.lost)}"
+        elif is_over:
+            return code
+        elif lacks_run:
+            return _said(_WITHOUT_RUN, BAD_INPUT)
+        outcome.cause = outcome.cause or _error_of(outcome)
         return self._after_failure(outcome)
+
+    def _lost_by(self, launch: Launch, lost: list[str]) -> list[str]:
+        """Without the spares."""
+        return [node for node in lost if node in (launch.placement.nodes or lost)]
 
     def _after_failure(self, outcome: Outcome) -> int | None:
         policy, orders = self._policy, self._orders
@@ -238,11 +253,11 @@ class Supervisor:
         self._reached = max(reached, self._reached)
         ranks = self._placement().ranks
         if ranks < policy.min_ranks:
-            return _said(f"{outcome.cause}; {ranks} ranks are left, and --min-ranks is {policy.min_ranks}", STOPPED)
+            return _said(f"{outcome.cause}; --min-ranks is {policy.min_ranks}, and the rest holds {ranks}", STOPPED)
         if why := self._why_not_again(outcome):
             self._write_failure(f"{outcome.cause}; {why}")
-            has_own_code = outcome.code is not None and 0 < outcome.code < 126 and outcome.code != STOPPED
-            return _said(f"{outcome.cause}; {why}", outcome.code if outcome.code and has_own_code else FAILED)
+            own = outcome.code if outcome.code and outcome.code in _OWN_CODES and outcome.code != STOPPED else FAILED
+            return _said(f"{outcome.cause}; {why}", STOPPED if outcome.lost else own)
         if self._stop:
             return STOPPED
         restart = Restart(time.time(), outcome.cause, outcome.step, ranks)
@@ -255,11 +270,9 @@ class Supervisor:
             return "the run has given up"
         if self._idle_starts >= STARTS_WITHOUT_PROGRESS:
             return f"giving up after {STARTS_WITHOUT_PROGRESS} starts without progress"
-        if not outcome.runs and self._program.is_script and outcome.seconds > _SECONDS_OF_SET_UP:
+        if not self._orders.runs and self._program.is_script and outcome.seconds > _SECONDS_OF_SET_UP:
             return "the script had not opened its run"
-        # On a cluster MPI may fail to connect by chance: that is no restart of a run.
-        is_retry = not self._orders.runs and self._num_nodes > 0
-        if self._policy.restarts is not None and len(self._orders.restarts) >= self._policy.restarts and not is_retry:
+        if self._policy.restarts is not None and len(self._orders.restarts) >= self._policy.restarts:
             return f"giving up, since --restarts is {self._policy.restarts}"
         return ""
 
@@ -278,14 +291,10 @@ class Supervisor:
 
 
 def _error_of(outcome: Outcome) -> str:
-    if outcome.status == "failed":
-        return str(outcome.summary.get("error", "the run has failed")).partition("\n")[0]
+    if outcome.failure:
+        return str(outcome.failure["cause"]).partition("\n")[0]
     when = "after" if outcome.status else "in" if outcome.runs else "before"
     return f"the launcher {describe_exit(outcome.code or 0)} {when} the run"
-
-
-def _loss_of(nodes: list[str]) -> str:
-    return f"lost node{'s' * (len(nodes) > 1)} {', '.join(nodes)}"
 
 
 def _said(message: str, code: int = 0) -> int:

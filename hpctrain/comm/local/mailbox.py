@@ -169,11 +169,9 @@ class Mailbox:
     def _check_running(self, rank: int) -> None:
         if (code := self.memory.ending(rank)) is not None:
             why = "" if code else ": all ranks must make the same number of calls and training steps"
-            error = CommunicationError(
+            raise CommunicationError(
                 f"this rank waits for rank {rank} of {self.process.size}, which {describe_exit(code)}{why}"
             )
-            error.is_rank_killed = code < 0
-            raise error
 
 
 def _pop(waiting: dict[Key, deque[T]], key: Key) -> T:

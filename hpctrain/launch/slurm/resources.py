@@ -39,6 +39,12 @@ class SlurmResources:
     log: str = ""  # its name with Slurm's %j, %A and %a
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
     script: UserScript | None = None  # in place of a job file
+    is_supervised: bool = True  # the next fields are for python -m hpctrain.supervise
+    host_python: str = ""  # its Python, if the ranks have that of a container
+    spare_nodes: int = 0  # besides `nodes`
+    min_ranks: int = 0
+    restarts: int | None = None
+    standby: bool = False
 
     @property
     def limit_seconds(self) -> int:
@@ -96,6 +102,8 @@ def check(batch: SlurmResources, run: Run, parallel: Parallel) -> None:
     except MeshError as error:
         ranks = f"--nodes {batch.nodes} --ranks-per-node {batch.ranks_per_node}"
         raise MeshError(f"{ranks} are {world_size} ranks: {error}") from None
+    if batch.min_ranks > world_size:
+        raise InputError(f"--min-ranks {batch.min_ranks} is more than the {world_size} ranks of the job")
     if batch.array and "%a" in run.dir:
         raise InputError(
             f"run.dir is {run.dir}, and each array element already has its own directory below it: omit %a"

@@ -13,15 +13,14 @@ from importlib import resources
 from pathlib import Path, PurePath
 
 from hpctrain.errors import InputError, Preempted
-from hpctrain.launch.environment import SETTINGS
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
 from hpctrain.launch.slurm.snapshot import place_in_snapshot
 from hpctrain.printable import shell_line
-from hpctrain.run_dir.run_dir import RunDir
 
+_RANKS_OF_MPIRUN = '-n "${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'
 _LAUNCHERS = {
-    "mpirun": ["mpirun", "-n", '"${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'],
+    "mpirun": ["mpirun", _RANKS_OF_MPIRUN],
     "srun": ["srun", "--wait=30"],
     "srun-pmix": ["srun", "--mpi=pmix", "--wait=30"],
     "srun-pmi2": ["srun", "--mpi=pmi2", "--wait=30"],
@@ -58,42 +57,6 @@ slurm_root=$(dirname -- "$(realpath -- "$(command -v srun)")")/..
 for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libpmi2.so{,.0}; do
     [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
 done"""
-# The parts that differ between a job and a user's script.
-_OF_JOB = {
-    "TRAINING": 'training=({python} -m hpctrain.train "$@" run.dir="$run_dir")',
-    "WITHOUT_RUN": "",
-    "COMPLETED": "completed) exit 0 ;;",
-}
-_OF_SCRIPT = {
-    "TRAINING": """\
-script=({python} {script})
-checkpoints=("$run_dir"/run-*/checkpoints/step-*) # of further runs of the script
-[ -e "${{checkpoints[0]}}" ] && set -- "$@" run.resume=auto
-# The launcher gets the command as one word: mpirun would take some arguments, such as ":", for its own.
-apostrophe="'\\"'\\"'"
-quote() {{ for word; do printf "'%s' " "${{word//\\'/$apostrophe}}"; done; }}
-settings=$(quote "$@" run.dir="$run_dir")
-training=(sh -c "export {variable}=$(quote "$settings") && exec $(quote "${{script[@]}}")")
-# An exception of the script would only be repeated, and so would its work if it has run for long.
-may_have_crashed_in_init() {{
-    [ $SECONDS -lt 600 ] && [ $code -ne 0 ] && [ $code -ne 1 -o "${{SLURM_RESTART_COUNT:-0}}" -gt 0 ]
-}}""",
-    "WITHOUT_RUN": """\
-if [ "$(version "{summary}" "{log}")" = "$files_before" ]; then
-    echo "train.sbatch: the script ended with $code, and has not opened a hpctrain.Run or called hpctrain.fit" >&2
-    if [ $code -eq 0 ] && [ -z "$ended_by_slurm" ] && ! is_preempted && ! a_node_is_lost; then
-        echo "train.sbatch: without one it has no checkpoints, and cannot be requeued: see docs/howto/run.md" >&2
-        exit {bad_input}
-    fi
-fi
-""",
-    "COMPLETED": """\
-completed) # the script goes on after its first run
-    [ $code -eq 0 ] && ! {{ [ -d "$run_dir/run-2" ] && a_node_is_lost; }} && exit 0
-    [ $code -eq {preempted} ] && go_on_later
-    status=
-    ;;""",
-}
 # Options of sbatch that `--option` must not set, and the options of hpctrain.submit that do.
 _SAID_ELSEWHERE = {
     r"--job-name\b|-J": "run.name=...",
@@ -126,22 +89,9 @@ def render(batch: SlurmResources, site: Site) -> str:
     Placeholders of the template are replaced once, not recursively. All values are quoted for the shell or sbatch,
     except `Site.setup`, which is shell code.
     """
-    run_dir = RunDir(Path("$run_dir"))
-    python = quoted(PurePath(batch.python).name)
-    # -P: modules come from the snapshot, not from the working directory. A file needs its own folder.
-    python += " -P" if batch.snapshot and (batch.script is None or batch.script.is_module) else ""
-    values = {
-        "python": python,
-        "script": _script(batch),
-        "variable": SETTINGS,
-        "summary": run_dir.summary,
-        "log": run_dir.rank_log(0),
-        "preempted": Preempted.exit_code,
-        "bad_input": InputError.exit_code,
-    }
-    parts = _OF_SCRIPT if batch.script else _OF_JOB
+    spares = f"ranks=$((ranks * (SLURM_JOB_NUM_NODES - {batch.spare_nodes}) / SLURM_JOB_NUM_NODES))"
     blocks = {
-        **{name: [text.format(**values)] if text else [] for name, text in parts.items()},
+        "SPARES": [spares] if batch.spare_nodes else [],
         "DIRECTIVES": directives(batch, site),
         "ENVIRONMENT": _paragraph(environment(batch, site)),
         "ARGUMENTS": _paragraph(_arguments(batch)),
@@ -151,14 +101,11 @@ def render(batch: SlurmResources, site: Site) -> str:
         **{f"@{name}@\n": "".join(f"{line}\n" for line in lines) for name, lines in blocks.items()},
         "@LOGIN@": " -l" if site.modules else "",  # in a batch shell the command `module` may be undefined
         "@RUNS@": quoted(str(_runs(site))),
-        "@CHECKPOINTS@": str(run_dir.checkpoints),
-        "@SUMMARY@": str(run_dir.summary),
-        "@LOG@": str(run_dir.rank_log(0)),
-        "@LAUNCHER@": " ".join(launcher(batch, site)),
+        "@LAUNCHER@": " ".join(word for word in launcher(batch, site) if word != _RANKS_OF_MPIRUN),
+        "@SUPERVISOR@": " ".join(_supervisor(batch)),
+        "@SCRIPT@": f" -- python {_script(batch)}" if batch.script else "",
         "@JOB_FILE@": "" if batch.script else "[JOB.toml] ",
-        "@MAY_RETRY@": "may_have_crashed_in_init && ! is_preempted" if batch.script else "! is_preempted",
         "@PREEMPTED@": str(Preempted.exit_code),
-        "@BAD_INPUT@": str(InputError.exit_code),
     }
     template = (resources.files(__package__) / "train.sbatch.in").read_text(encoding="utf-8")
     text = re.sub("|".join(filled), lambda found: filled[found[0]], template)
@@ -202,7 +149,7 @@ def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
         "job-name": batch.name,
         "partition": site.partition,
         "account": site.account,
-        "nodes": batch.nodes,
+        "nodes": batch.nodes + batch.spare_nodes,
         "ntasks-per-node": batch.ranks_per_node,
         "cpus-per-task": batch.cores_per_rank * (site.threads_per_core or 1),
         "hint": _HINTS.get(site.threads_per_core),
@@ -215,6 +162,8 @@ def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
         "mail-type": batch.mail and "END,FAIL,REQUEUE",
     }
     yield from (f"--{name}={value}" for name, value in said.items() if value)
+    if batch.is_supervised:
+        yield "--no-kill"  # the job outlives the loss of a node
     for option in site.options:
         for name, instead in _SAID_ELSEWHERE.items():
             if re.match(name, option):
@@ -281,6 +230,21 @@ def _arguments(batch: SlurmResources) -> Iterator[str]:
     given = [*([batch.job] if batch.job and not batch.snapshot else []), *batch.overrides]
     if given:
         yield f'set -- {quoted(*given)} "$@"'
+
+
+def _supervisor(batch: SlurmResources) -> Iterator[str]:
+    """The parts of its command, up to the job."""
+    python = PurePath(batch.python).name
+    yield quoted(batch.host_python or python)
+    # -P: modules come from the snapshot, not from the working directory. A file needs its own folder.
+    yield from ["-P"] if batch.snapshot else []
+    yield '-m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")"'
+    of_ranks = [python, *(["-P"] if batch.snapshot and (batch.script is None or batch.script.is_module) else [])]
+    yield quoted("--python", shlex.join(of_ranks))
+    yield from [f"--spare-nodes {batch.spare_nodes}"] if batch.spare_nodes else []
+    yield from [f"--min-ranks {batch.min_ranks}"] if batch.min_ranks else []
+    yield from [f"--restarts {batch.restarts}"] if batch.restarts is not None else []
+    yield from ["--standby"] if batch.standby else []
 
 
 def _script(batch: SlurmResources) -> str:

@@ -95,6 +95,7 @@ def base_batch(asked: SlurmOptions, job: Job, largest: int, ranks_per_node: int,
         time=asked.time,
         mail=asked.mail,
         python=python,
+        is_supervised=False,
     )
 
 

@@ -52,7 +52,7 @@ def waits_before(rename):
     return late
 
 
-if RUN_DIR and MOMENTS:
+if RUN_DIR and MOMENTS and "hpctrain.supervise" not in sys.orig_argv:
     if f"{START}:start" in MOMENTS:
         wait_at(f"{START}:start")
     os.rename, os.replace = waits_before(os.rename), waits_before(os.replace)

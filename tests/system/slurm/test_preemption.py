@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,7 @@ SETTINGS = (
     "run.curves=false",
     f"training.max_steps={STEPS}",
     "checkpoint.every_steps=5",
-    # Ranks that never return from MPI_Init are ended, and the script starts them once more.
+    # Ranks that never return from MPI_Init are ended, and the supervisor starts them once more.
     "comm.stall_seconds=120",
     "comm.stall_action=stop",
 )
@@ -90,11 +91,13 @@ def gather(jobs: list[Job]) -> Story:
 def lose_hosts(jobs: list[Job], alone: Job) -> Story:
     """Some the second of two, and one the only one that it has, on which its script runs."""
     yield from gather([*jobs, alone])
-    for job, nodes in (*((job, "node[3-4]") for job in jobs), (alone, "node5")):
-        if job.now.get("NodeList") != nodes:
+    for job, nodes in (*((job, ["node[3-4]", "node[3-4,6]"]) for job in jobs), (alone, ["node5"])):
+        if job.now.get("NodeList") not in nodes:
             job.give_up(f"it did not start on {nodes}")
     alone.cluster.switch_off("node4")
     alone.cluster.switch_off("node5")
+    for job in jobs:
+        job.let_go(STEP_10)
 
 
 def are_preempted(jobs: list[Job]) -> Story:
@@ -142,6 +145,8 @@ def work(mpich_venv: Path, environment: Callable, repository: Path, tmp_path_fac
             overrides=SETTINGS, nodes=2, ranks_per_node=1, time="10", python=str(venv / "bin" / "python")
         )
         (work / f"{launcher}.sbatch").write_text(render(batch, site))
+        (work / f"spare-{launcher}.sbatch").write_text(render(replace(batch, spare_nodes=1), site))
+        (work / f"all-{launcher}.sbatch").write_text(render(replace(batch, min_ranks=2), site))
     return work
 
 
@@ -160,17 +165,19 @@ def jobs(
             return Job(cluster, cluster.ask(*words, f"run.dir={name}", BAD_MOMENTS=moments), work / name)
 
         found, stories = {}, {}
+        one_node = ("--nodes=1", "--ntasks-per-node=2")  # where gradients are summed otherwise, to the last bits
+        found["whole alone"] = submit("whole-alone", {"node3"}, *one_node)
+        alone = found["alone"] = submit("alone", ALONE, *one_node, moments=STEP_10)
         for launcher in LAUNCHERS:
             of = {"launcher": launcher}
             found[f"whole {launcher}"] = submit(f"whole-{launcher}", USUAL, **of)
             moments = "0:start 0:step-00000005 1:step-00000010 2:summary.json"
             found[f"stopped {launcher}"] = submit(f"stopped-{launcher}", USUAL, **of, moments=moments)
-            found[f"lost {launcher}"] = submit(f"lost-{launcher}", SPARE, **of, moments=STEP_10)
+            found[f"lost {launcher}"] = submit(f"lost-{launcher}", SPARE, launcher=f"spare-{launcher}", moments=STEP_10)
             found[f"preempted {launcher}"] = submit(f"preempted-{launcher}", TAKEN, **of, moments=STEP_10)
             stories[is_stopped_three_times(found[f"stopped {launcher}"])] = [found[f"stopped {launcher}"]]
-        one_node = ("--nodes=1", "--ntasks-per-node=2")  # where gradients are summed otherwise, to the last bits
-        found["whole alone"] = submit("whole-alone", {"node3"}, *one_node)
-        alone = found["alone"] = submit("alone", ALONE, *one_node, moments=STEP_10)
+        found["fewer"] = submit("fewer", SPARE, "--nodelist=node3,node4", moments=STEP_10)
+        found["too few"] = submit("too-few", SPARE, launcher="all-srun-pmi2", moments=STEP_10)
         limit = ("--time=2", "--signal=B:USR1@90")
         found["limited"] = submit("limited", USUAL, *limit, moments=STEP_10)
         (work / "array").mkdir()
@@ -178,7 +185,7 @@ def jobs(
         elements = [Job(cluster, f"{array.number}_{number}", array.run_dir / str(number)) for number in range(3)]
         found |= {f"element {number}": job for number, job in enumerate(elements)}
 
-        lost = [found[f"lost {launcher}"] for launcher in LAUNCHERS]
+        lost = [found[f"lost {launcher}"] for launcher in LAUNCHERS] + [found["fewer"], found["too few"]]
         preempted = [found[f"preempted {launcher}"] for launcher in LAUNCHERS]
         stories[one_element_is_stopped(elements)] = elements
         stories[lose_hosts(lost, alone)] = [*lost, alone]
@@ -194,7 +201,7 @@ def assert_as_if_nothing_had_been(job: Job, whole: Job) -> None:
         assert not one.failure
         assert (one.now["JobState"], one.now["ExitCode"]) == ("COMPLETED", "0:0")
     assert (job.summary["status"], job.summary["steps"], job.summary["world_size"]) == ("completed", STEPS, 2)
-    assert job.summary["num_nodes"] == int(job.now["NumNodes"])
+    assert job.summary["num_nodes"] == whole.summary["num_nodes"] == int(whole.now["NumNodes"])
     assert job.summary["weights_sha256"] == whole.summary["weights_sha256"]
     assert job.curves == whole.curves
     assert [line[0] for line in job.curves if line[2] is not None] == list(range(1, STEPS + 1))
@@ -226,9 +233,23 @@ def test_a_job_whose_nodes_are_taken_away(jobs: dict[str, Job], launcher: str) -
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_a_job_that_loses_a_node_goes_on_elsewhere(jobs: dict[str, Job], launcher: str) -> None:
+def test_a_job_that_loses_a_node_goes_on_with_its_spare(jobs: dict[str, Job], launcher: str) -> None:
     job = jobs[f"lost {launcher}"]
     assert_as_if_nothing_had_been(job, jobs[f"whole {launcher}"])
+    assert job.num_restarts == 0
+    assert "lost node node4" in job.summary["restart_causes"]
+
+
+def test_without_a_spare_it_goes_on_with_fewer_ranks(jobs: dict[str, Job]) -> None:
+    job = jobs["fewer"]
+    assert (job.failure, job.num_restarts, job.now["ExitCode"]) == ("", 0, "0:0"), job.story
+    assert (job.summary["status"], job.summary["steps"], job.summary["world_size"]) == ("completed", STEPS, 1)
+    assert job.summary["final"] == pytest.approx(jobs["whole mpirun"].summary["final"], rel=1e-4)
+
+
+def test_with_too_few_ranks_left_it_is_requeued(jobs: dict[str, Job]) -> None:
+    job = jobs["too few"]
+    assert_as_if_nothing_had_been(job, jobs["whole srun-pmi2"])
     assert (job.num_restarts, job.now["NodeList"]) == (1, "node[3,6]")
 
 

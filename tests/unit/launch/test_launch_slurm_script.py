@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -130,9 +131,9 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("bin")
     for name in ("stat", "touch"):
         (folder / name).symlink_to(shutil.which(name) or "")
-    (folder / "mpirun").write_text(f"""#!{BASH}\nprintf '%s\\0' "$@" >told\nexit 2\n""")
+    (folder / "python").write_text(f"""#!{BASH}\nprintf '%s\\0' "$@" >told\nexit 2\n""")
     (folder / "module").write_text(f"""#!{BASH}\nprintf '%s\\0' "$@" >loaded\n""")
-    for name in ("mpirun", "module"):
+    for name in ("python", "module"):
         (folder / name).chmod(0o755)
     return folder
 
@@ -169,6 +170,7 @@ BATCHES = st.builds(
     dependency=LINE,
     mail=LINE,
     container=TEXT,
+    host_python=st.just("python"),
     python=TEXT.map(lambda text: "python" + text.replace("/", "")),
     log=LINE.map(lambda line: "a" + line.replace("\\", "") + "/slurm-%j.log"),
 )
@@ -185,7 +187,7 @@ SITES = st.builds(
 
 @given(BATCHES, SITES)
 def test_nothing_that_is_filled_in_is_shell(programs: Path, batch: SlurmResources, site: Site) -> None:
-    """The ranks are told the very same words, sbatch too, and nothing else happens."""
+    """The supervisor is told the very same words, sbatch too, and nothing else happens."""
     script = render(batch, site)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -204,11 +206,10 @@ def test_nothing_that_is_filled_in_is_shell(programs: Path, batch: SlurmResource
         assert arguments(folder / "loaded") == ["load", *site.modules]
         told = arguments(folder / "told")
     inside = ["apptainer", "exec", "--bind", str(folder), *(["--bind", site.scratch] if site.scratch else [])]
-    assert told[:2] == ["-n", "2"]
-    if batch.container:
-        assert told[2 : 3 + len(inside)] == [*inside, batch.container]
-    rank = [batch.python, "-m", "hpctrain.train", batch.job, *batch.overrides, batch.overrides[-1]]
-    assert told[-len(rank) :] == rank
+    assert told[:5] == ["-m", "hpctrain.supervise", "--ranks", "2", "--launcher"]
+    assert shlex.split(told[5]) == ["mpirun", *([*inside, batch.container] if batch.container else [])]
+    assert (told[6], shlex.split(told[7])) == ("--python", [batch.python])
+    assert told[8:] == [batch.job, *batch.overrides, batch.overrides[-1]]
 
     found = list(options_in(script))
     log = batch.log.removesuffix("/slurm-%j.log")
@@ -223,14 +224,14 @@ def test_nothing_that_is_filled_in_is_shell(programs: Path, batch: SlurmResource
     assert found == [
         "--job-name=hpctrain",
         *(f"{name}={value}" for name, value in said.items() if value),
-        *(*site.options, "--signal=B:USR1@120", "--requeue", "--open-mode=append"),
+        *("--no-kill", *site.options, "--signal=B:USR1@120", "--requeue", "--open-mode=append"),
     ]
 
 
 def test_options_of_a_site_are_options() -> None:
     written = ["--exclusive", "-C cpu", "-Ccpu", "--mem 4G", "--comment=my run", "--exclude=n[1-2]"]
     script = render(SlurmResources(), Site(options=written))
-    assert list(options_in(script))[1:-3] == [
+    assert list(options_in(script))[2:-3] == [
         *("--exclusive", "-C", "cpu", "-Ccpu", "--mem", "4G", "--comment=my run", "--exclude=n[1-2]")
     ]
     assert sbatch_arguments(SlurmResources(), Site(options=written)) == list(options_in(script))

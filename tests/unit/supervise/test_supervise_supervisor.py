@@ -1,0 +1,130 @@
+"""What the supervisor makes of how ranks end. They, their launcher and Slurm are a few lines of shell."""
+
+import os
+import shlex
+import signal
+
+import pytest
+
+from hpctrain.supervise.__main__ import main
+
+RANK = r"""
+launch=${HPCTRAIN_LAUNCH#*/}
+printf '%s\0' "$HPCTRAIN_SETTINGS" "$@" >told
+opens() {
+    mkdir -p run
+    old=$(stat -c '%i %.9Y %s' run/summary.json 2>/dev/null | tr -d .)
+    run='"dir": "'$PWD/run'", "resumes": true, "old_stalls": "", "stall_seconds": 300, "ranks_per_replica": '${1:-1}
+    echo '{"runs": [{'$run', "old_summary": "'$old'"}]}' >"$HPCTRAIN_SUPERVISOR/runs-$launch.json"
+}
+says() { opens; echo '{"status": "'$1'"}' >new && mv new run/summary.json; }
+fails() { echo '{"cause": "why", "exit_code": '$1'}' >"$HPCTRAIN_SUPERVISOR/failure-$launch.json"; }
+loses() { [ $launch = 1 ] && opens $2 && touch lost-$1 && exit 0; }
+"""
+MPIRUN = """echo "$2 $SLURM_JOB_NODELIST" >>starts; shift 2; for word; do [ "$word" = : ] && exit 9; done; exec "$@" """
+# As a step, it fails for all nodes if one is lost.
+SRUN = """nodes=${4#*=}; for node in ${nodes//,/ }; do [ -e lost-$node ] && exit 1; done; echo ${nodes//,/ }"""
+SCRIPT = ("--", "rain.py")
+
+
+@pytest.fixture
+def supervise(tmp_path, monkeypatch):
+    """Returns the exit code, and ranks and nodes of each start. The job has the nodes a, b and c."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("SLURM_JOB_ID", "12")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a,b,c")
+    monkeypatch.setattr("hpctrain.resilience.stop_request.StopRequest.__exit__", restore_handlers)
+    (tmp_path / "rain.py").touch()
+
+    def supervise(rank, *words, scontrol=""):
+        for name, text in {"rank": RANK + rank, "mpirun": MPIRUN, "srun": SRUN, "scontrol": scontrol}.items():
+            (tmp_path / name).write_text(f"#!/bin/bash\n{text}\n")
+            (tmp_path / name).chmod(0o755)
+        (tmp_path / "starts").write_text("")
+        code = main(["--ranks", "6", "--launcher", "mpirun", "--python", "rank", *words])
+        return code, (tmp_path / "starts").read_text().splitlines()
+
+    return supervise
+
+
+def restore_handlers(request, *_):
+    """Unlike a command, the tests go on after a stop request."""
+    for number, handler in request._before.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.parametrize(
+    ("rank", "words", "code", "starts"),
+    [
+        ("says completed; exit 139", (), 0, 1),  # a crash in MPI_Finalize
+        ("says failed; exit 3", (), 3, 3),
+        ("exit 0", (), 1, 3),
+        ("exit 2", (), 2, 1),
+        ("opens; fails 2; exit 137", (), 2, 1),  # srun with PMI-2
+        ("says preempted", (), 75, 1),
+        ("says failed; exit 75", (), 1, 1),  # a remote store that stays away
+        ("[ $launch = 2 ] && says completed; exit 139", (), 0, 2),  # a crash in MPI_Init
+        ("exit 139", ("--restarts", "0"), 1, 1),
+        ("says completed; exit 3", SCRIPT, 3, 1),  # after its run
+        ("says completed; exit 75", SCRIPT, 75, 1),
+        ("says completed; [ $launch = 2 ] || exit 137", SCRIPT, 0, 2),
+        ("exit 0", SCRIPT, 2, 1),
+        ("kill -USR1 $PPID; exit 138", (), 75, 1),  # Slurm resets what a process ignores
+        ("kill -USR1 $PPID; exit 2", (), 2, 1),
+        ("kill -USR1 $$ $PPID; exit 0", SCRIPT, 2, 1),  # without a run it would be requeued for ever
+    ],
+)
+def test_how_a_launch_ends(supervise, rank, words, code, starts):
+    assert supervise(rank, *words) == (code, ["6 a,b,c"] * starts)
+
+
+@pytest.mark.parametrize("earlier", ["completed", "preempted"])
+def test_the_summary_of_an_earlier_start_does_not_count(supervise, earlier):
+    supervise(f"says {earlier}")
+    assert supervise("opens; exit 5")[0] == 5
+
+
+@pytest.mark.parametrize(("rank", "code"), [("exit 0", 75), ("says failed; exit 1", 75), ("exit 2", 2)])
+def test_ranks_of_a_job_that_is_being_preempted_are_not_started_again(supervise, rank, code):
+    assert supervise(rank, scontrol='echo " PreemptTime=2026-11-21T10:00:00"') == (code, ["6 a,b,c"])
+
+
+@pytest.mark.parametrize(
+    ("rank", "words", "code", "starts"),
+    [
+        ("loses b", (), 0, ["6 a,b,c", "4 a,c"]),
+        ("loses b", ("--spare-nodes", "1"), 0, ["6 a,b", "6 a,c"]),
+        ("loses b 3", (), 0, ["6 a,b,c", "3 a,c"]),  # whole replicas
+        ("loses b", ("--min-ranks", "5"), 75, ["6 a,b,c"]),
+        ("loses b", ("--restarts", "0"), 75, ["6 a,b,c"]),
+        ("loses b; exit 2", (), 75, ["6 a,b,c", "4 a,c"]),  # settings that need all ranks
+        ("touch lost-a lost-c; loses b", (), 0, ["6 a,b,c"] * 2),  # it is Slurm that does not answer
+    ],
+)
+def test_after_the_loss_of_a_node(supervise, rank, words, code, starts):
+    assert supervise(f"{rank}; says completed", *words) == (code, starts)
+
+
+def test_a_script_gets_its_arguments_as_text_and_settings_in_a_variable(supervise, tmp_path):
+    arguments = ["--lr", "", ":", "run.dir=x", 'a\'b "c" $(touch no) & \\', "x\ny"]
+    settings = ["run.resume=/old/checkpoint", "run.dir=it's [$HOME]"]
+    for added in ([], ["run.resume=auto"]):
+        assert supervise("says completed", *settings, *SCRIPT, *arguments)[0] == 0
+        variable, *words = (tmp_path / "told").read_text().split("\0")[:-1]
+        assert (shlex.split(variable), words) == (settings + added, ["rain.py", *arguments])
+        (tmp_path / "it's [$HOME]/checkpoints/step-00000003").mkdir(parents=True, exist_ok=True)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--min-ranks", "7"), "--min-ranks 7 is more than --ranks 6"),
+        (("--spare-nodes", "3"), "--spare-nodes 3 needs mpirun or srun in a Slurm job of more nodes, but there are 3"),
+        (("--launcher", "no-such-launcher"), "no-such-launcher cannot be started"),
+        (("--", "snow.py"), "the script snow.py is not found"),
+    ],
+)
+def test_wrong_options(supervise, capsys, words, message):
+    assert supervise("", *words) == (2, [])
+    assert message in capsys.readouterr().err
