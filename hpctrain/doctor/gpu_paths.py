@@ -74,7 +74,7 @@ def _cupy_gpu(world: Group) -> RankGpu:
     num_visible = cupy.cuda.runtime.getDeviceCount()
     device = cupy.cuda.Device(world.local_rank % num_visible)
     device.use()
-    return RankGpu(f"GPU {device.id}, {device.pci_bus_id}", num_visible, cupy.asarray)
+    return RankGpu(f"GPU {device.id}, {cupy.cuda.runtime.deviceGetPCIBusId(device.id)}", num_visible, cupy.asarray)
 
 
 def _gpus(world: Group, library: str, gpu: RankGpu) -> Iterator[Finding]:
@@ -95,7 +95,7 @@ def _gpus(world: Group, library: str, gpu: RankGpu) -> Iterator[Finding]:
 def _paths(world: Group, library: str, gpu: RankGpu) -> Iterator[Finding]:
     for path in _PATHS:
         if world.rank == 0:  # a path may crash or hang
-            say(f"trying {path} with {library}", file=sys.stderr, flush=True)
+            say(f"trying {path} with {library}", file=sys.stderr)
         with closing(_group_on(world, path)) as group:
             try:
                 status, message = _sum(group, gpu)
