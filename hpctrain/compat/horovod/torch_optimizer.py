@@ -6,6 +6,7 @@ sent in buckets, because a negotiation for each would take longer than its kerne
 
 from __future__ import annotations
 
+import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -132,6 +133,7 @@ class _GradientsOfAllRanks(_OfAllRanks):
         self._groups = _buckets(trained) if self._has_buckets else _groups(trained, groups)
         self._group_of = {parameter: number for number, group in enumerate(self._groups) for parameter in group}
         self._hook = partial(_call, weakref.WeakMethod(self._count_pass))  # an optimizer that was deleted is not called
+        self._lock = threading.Lock()  # autograd has a thread for each GPU
         self._hooked: set[torch.Tensor] = set()
         self._handles: dict[int, list[Callable[[], None]]] = {}  # by group
         self._agreement = OptimizerAgreement(self.process_set)
@@ -155,6 +157,7 @@ class _GradientsOfAllRanks(_OfAllRanks):
         self.backward_passes_per_step = passes
         self._passes_left = dict.fromkeys(self._group_of, passes)
         self._left = [len(group) * passes for group in self._groups]
+        self._streams: dict[int, set[torch.cuda.Stream]] = {}  # that have computed gradients, by group
         self._has_gradients = False
 
     def _count_pass(self, parameter: torch.Tensor) -> None:
@@ -166,9 +169,15 @@ class _GradientsOfAllRanks(_OfAllRanks):
         self._has_gradients = True
         self._passes_left[parameter] -= 1
         number = self._group_of[parameter]
-        self._left[number] -= 1
-        if not self._left[number]:
-            self._handles[number] = self._start(self._groups[number])
+        with self._lock:
+            if parameter.is_cuda:
+                self._streams.setdefault(number, set()).add(torch.cuda.current_stream(parameter.device))
+            self._left[number] -= 1
+            if not self._left[number]:
+                for stream in self._streams.get(number, ()):
+                    if stream != (current := torch.cuda.current_stream(stream.device)):
+                        current.wait_stream(stream)
+                self._handles[number] = self._start(self._groups[number])
 
     def _start(self, group: Tensors) -> list[Callable[[], None]]:
         """Start to reduce the gradients of a group; returns functions that wait for them.

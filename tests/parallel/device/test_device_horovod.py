@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from support.several_nodes import NodesOfOne
 from torch import nn
 
 import hpctrain.compat.horovod as hvd
@@ -179,3 +180,30 @@ def test_a_step_leaves_the_host_alone(group: Group, device: torch.device, emulat
         weight = hvd.broadcast_object(trained[0][0].weight)
     assert (type(weight), weight.device, weight.requires_grad) == (nn.Parameter, device, True)
     assert emulator.contexts() == contexts
+
+
+@pytest.mark.emulated
+def test_a_bucket_waits_for_gradients_of_other_streams(group: Group, device: torch.device) -> None:
+    weights = [nn.Parameter(torch.ones(3, device=device)) for _ in range(2)]
+    with horovod(group):
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(weights))
+        current, losses = torch.cuda.current_stream(), []
+        for weight in weights:
+            (stream := torch.cuda.Stream()).wait_stream(current)
+            with torch.cuda.stream(stream):
+                losses.append((weight * group.rank).sum())
+            current.wait_stream(stream)
+        sum(losses).backward()
+        optimizer.synchronize()
+    assert [weight.grad.tolist() for weight in weights] == [[(group.size - 1) / 2] * 3] * 2
+
+
+@pytest.mark.emulated
+@pytest.mark.slow
+def test_ranks_on_separate_nodes(group: Group, device: torch.device) -> None:
+    """They negotiate by messages."""
+    with horovod(group, "staged"):
+        expected = list(any_order(CPU))
+    with closing(Group(NodesOfOne(group.comm.split(0, group.rank)))) as apart, horovod(apart, "staged"):
+        assert hvd.cross_size() == group.size
+        torch.testing.assert_close(list(any_order(device)), expected, check_device=False)
