@@ -8,7 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch.distributed import HashStore, ProcessGroup, ReduceOp, Work
+from torch._C._distributed_c10d import HashStore
+from torch.distributed import ProcessGroup, ReduceOp, Work
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from hpctrain.arrays.library import dtype_name
@@ -55,7 +56,7 @@ class DeviceGroup:
             return False
         tensors = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
         op = getattr(arguments[-1], "reduceOp", arguments[-1])
-        op = op.op if isinstance(op, ReduceOp) else op if isinstance(op, ReduceOp.RedOpType) else None
+        op = getattr(op, "op", op) if isinstance(op, ReduceOp) else None  # a RedOpType counts as an instance
         if not tensors or op in _BITWISE or not all(map(self._is_supported, tensors)):
             return False
         self._check(name, tensors, op, arguments[-1])
@@ -111,12 +112,10 @@ class DeviceGroup:
         self._backend = transport.backend
         self.set_timeout(self._timeout)
         # As in init_process_group: a backend has only some of the methods of a group.
-        self._process_group = self._backend.process_group
-        if not isinstance(self._process_group, ProcessGroup):
-            kind = ProcessGroup.BackendType.NCCL if like.is_cuda else ProcessGroup.BackendType.GLOO
-            self._process_group = ProcessGroup(HashStore(), self._group.rank, self._group.size)
-            self._process_group._set_default_backend(kind)
-            self._process_group._register_backend(torch.device(like.device.type), kind, self._backend.process_group)
+        kind = ProcessGroup.BackendType.NCCL if like.is_cuda else ProcessGroup.BackendType.GLOO
+        self._process_group = ProcessGroup(HashStore(), self._group.rank, self._group.size)
+        self._process_group._set_default_backend(kind)
+        self._process_group._register_backend(torch.device(like.device.type), kind, self._backend.process_group)
         return True
 
 
