@@ -1,7 +1,7 @@
-"""How long does it take to sum arrays in GPU memory over ranks that share one GPU?
+"""How long does it take to sum arrays in GPU memory over the ranks of one node?
 
 Arrays of float32 of torch (of CuPy, where torch finds no GPU). By each path that is open: staged through page-locked
-host memory in pieces of several sizes, an MPI that reads GPU memory, NCCL (with one rank: it needs a GPU for each).
+host memory in pieces of several sizes, an MPI that reads GPU memory, NCCL (if each rank has a GPU of its own).
 Beside them the plain way, copied: the whole array to ordinary host memory, summed there, and back. Two yard-sticks say
 what staging cannot beat: its copies without a sum (bus alone), and the sum without copies (host alone).
 
@@ -41,7 +41,7 @@ def main() -> None:
     asked = _arguments()
     gpus = gpu_names()
     if not gpus:
-        raise SystemExit("nvidia-smi finds no GPU here: nothing to measure")
+        raise SystemExit("nvidia-smi, amd-smi and rocm-smi find no GPU here: nothing to measure")
     report = Report(
         name="gpu_collectives",
         question=(__doc__ or "").strip(),
@@ -63,7 +63,10 @@ def measure(worlds: list[int], sizes: list[int], repeats: int) -> Iterator[Sampl
             script = str(Path(__file__).with_name("rank.py"))
             lengths = ",".join(map(str, sizes))
             command = [script, "--sizes", lengths, "--repeats", str(repeats), "--out", str(out)]
-            finish(start(command, ranks, tuned(ranks) | {"OMP_NUM_THREADS": "1"}), LONGEST_SECONDS)
+            finish(
+                start(command, ranks, tuned(ranks) | {"OMP_NUM_THREADS": "1"}, options=["--bind-to", "none"]),
+                LONGEST_SECONDS,
+            )
             yield from read_samples(out)
 
 

@@ -16,11 +16,11 @@ from benchmarks.harness.measure import in_turns, seconds_of_call
 from benchmarks.harness.samples import Sample, append_samples
 from benchmarks.harness.sizes import float32_sizes, size_of
 from hpctrain.arrays.library import gpu_arrays_of, library_of
-from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.path import DevicePath
 from hpctrain.collectives.device.staged import StagedPath
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.cuda_probe import prove_cuda_aware
+from hpctrain.run.device import use_cupy_gpu
 
 PIECES = {"staged 512 KiB": 2**19, "staged 2 MiB": 2**21, "staged 8 MiB": 2**23}
 
@@ -35,13 +35,18 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     asked = parser.parse_args()
     group = hpctrain.init()
-    paths = DevicePaths(group.nodes, group.traffic, lambda size: _slot(group, size), prove_cuda_aware)
+    paths = {
+        name: hpctrain.Group(group.comm.split(0, group.rank), prove=prove_cuda_aware, device_path=name)
+        for name in ("cuda_aware", "nccl")
+    }
     staged = {name: StagedPath(lambda size: _slot(group, size), piece) for name, piece in PIECES.items()}
-    opened = [name for name in ("cuda_aware", "nccl") if _is_open(group, paths, name)]
+    opened = {name: on_path for name, on_path in paths.items() if _is_open(on_path)}
     for size in asked.sizes:
-        samples = measure(group, Contenders(group, size, paths, staged, opened), size, asked.repeats)
+        samples = measure(group, Contenders(group, size, staged, opened), size, asked.repeats)
         if group.rank == 0:
             append_samples(asked.out, samples)
+    for path in (*paths.values(), *staged.values()):
+        path.close()
 
 
 def measure(group: hpctrain.Group, contenders: Contenders, size: int, repeats: int) -> list[Sample]:
@@ -75,18 +80,17 @@ class Contenders:
         self,
         group: hpctrain.Group,
         size: int,
-        paths: DevicePaths,
         staged: dict[str, StagedPath],
-        opened: list[str],
+        opened: dict[str, hpctrain.Group],
     ) -> None:
         self._group = group
-        self.array, self._synchronize = empty(size // 4)
+        self.array, self._synchronize = empty(group, size // 4)
         self.host = np.zeros(size // 4, np.float32)
         self.sums: dict[str, Call] = {"copied": self._copied}
         for name, path in staged.items():
             self.sums[name] = lambda path=path: self._staged(path, self._on_the_host)
-        for name in opened:
-            self.sums[name] = lambda name=name: paths.all_reduce(self.array, hpctrain.Op.SUM, self._on_the_host, name)
+        for name, on_path in opened.items():
+            self.sums[name] = lambda on_path=on_path: on_path.all_reduce(self.array)
         self.yard_sticks: dict[str, Call] = {
             "bus alone": lambda: self._staged(staged["staged 2 MiB"], lambda buffer, op: None),
             "host alone": lambda: group.all_reduce(self.host),
@@ -122,17 +126,18 @@ class Contenders:
             self._group.comm.abort(1)
 
 
-def empty(length: int) -> tuple[Any, Callable[[], None]]:
+def empty(group: hpctrain.Group, length: int) -> tuple[Any, Callable[[], None]]:
     """Room for float32 on the GPU, and what waits for it: torch's, where torch finds one, else CuPy's."""
     try:
         import torch
 
         if torch.cuda.is_available():
-            return torch.empty(length, device="cuda"), torch.cuda.synchronize
+            return torch.empty(length, device=group.device), torch.cuda.synchronize
     except ImportError:
         pass
     import cupy
 
+    use_cupy_gpu(group)
     return cupy.empty(length, cupy.float32), cupy.cuda.Device().synchronize
 
 
@@ -140,10 +145,10 @@ def _slot(group: hpctrain.Group, size: int) -> np.ndarray:
     return group.shared_array(size, np.uint8)
 
 
-def _is_open(group: hpctrain.Group, paths: DevicePaths, name: str) -> bool:
-    """Whether that path can be taken; rank 0 says why not. All ranks."""
+def _is_open(group: hpctrain.Group) -> bool:
+    """Whether its path can be taken; rank 0 says why not. All ranks."""
     try:
-        paths.describe(empty(1)[0], name)
+        group.describe_path(empty(group, 1)[0])
     except EnvironmentProblem as problem:
         if group.rank == 0:
             print(problem, flush=True)

@@ -21,10 +21,10 @@ def mean_loss(training: Training) -> float:
     return total / MPI.COMM_WORLD.size
 
 
-def check_losses(losses: dict[str, float]) -> None:
+def check_losses(losses: dict[str, float], tolerance: float = LOSS_TOLERANCE) -> None:
     """End the job unless all who communicate have the same loss: else they have not done the same work."""
-    if losses and not math.isclose(min(losses.values()), max(losses.values()), rel_tol=LOSS_TOLERANCE):
+    if not all(math.isclose(loss, max(losses.values()), rel_tol=tolerance) for loss in losses.values()):
         shown = ", ".join(f"{contender} {loss:.9g}" for contender, loss in losses.items())
         if MPI.COMM_WORLD.rank == 0:
-            print(f"losses differ by more than {LOSS_TOLERANCE}: {shown}", file=sys.stderr, flush=True)
+            print(f"losses differ by more than {tolerance}: {shown}", file=sys.stderr, flush=True)
         MPI.COMM_WORLD.Abort(1)

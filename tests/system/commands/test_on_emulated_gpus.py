@@ -1,0 +1,89 @@
+"""`doctor --gpu`, `make bench-gpu` and the drop-ins, launched as users do, on emulated GPUs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+Launch = Callable[..., Any]
+
+
+@pytest.fixture
+def emulated(repository: Path, tmp_path: Path) -> dict[str, str]:
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho emulated; echo emulated\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    return {
+        "PYTHONPATH": f"{repository}:{repository}/tests/without_gpu/cuda_emulator/autoload",
+        "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+
+
+def doctor(launch: Launch, env: dict[str, str], code: int = 0, before: str = "") -> str:
+    program = f"{before}\nfrom hpctrain.doctor.__main__ import main\nraise SystemExit(main(['--gpu']))"
+    done = launch(sys.executable, "-c", program, ranks=2, env=env, timeout=300)
+    assert done.returncode == code, done.stdout + done.stderr
+    return " ".join(done.stdout.split())
+
+
+def test_the_doctor_tries_each_path(launch: Launch, emulated: dict[str, str]) -> None:
+    text = doctor(launch, emulated)
+    assert "ok torch rank 1 node 0, cuda:1, " in text
+    assert re.findall(r"ok torch (\w+) equals the host's sum; 25\S* MiB at \S+ GB/s", text) == ["nccl", "staged"]
+    assert "ok torch cuda_aware not available: " in text
+    assert "ok torch uses nccl" in text
+
+
+@pytest.mark.slow
+def test_the_doctor_on_a_shared_gpu_with_a_wrong_sum(launch: Launch, emulated: dict[str, str]) -> None:
+    broken = "from hpctrain.collectives.device.staged import StagedPath; StagedPath.all_reduce = lambda *_: None"
+    text = doctor(launch, emulated | {"CUDA_VISIBLE_DEVICES": "0"}, 2, broken)
+    assert "warning torch nccl not available: ranks 0 and 1 share GPU" in text
+    assert "problem torch staged up to 1001 of 1001 numbers differ from the host's sum, on ranks 0-1" in text
+    assert "warning torch uses staged" in text
+
+
+@pytest.mark.slow
+def test_the_doctor_without_a_gpu(launch: Launch, repository: Path) -> None:
+    text = doctor(launch, {"PYTHONPATH": str(repository), "CUDA_VISIBLE_DEVICES": ""}, 2)
+    assert "problem gpu paths none can be tried. torch: " in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_gpus", "backends"), [(2, "nccl hpctrain mpi mpi+nccl horovod"), (1, "hpctrain horovod")])
+def test_drop_ins(launch: Launch, emulated: dict[str, str], repository: Path, num_gpus: int, backends: str) -> None:
+    program = str(repository / "tests/support/programs/drop_ins_on_gpus.py")
+    done = launch(sys.executable, program, str(num_gpus), *backends.split(), ranks=2, env=emulated, timeout=300)
+    assert done.returncode == 0, done.stderr
+    bytes_to_host = 4 if num_gpus == 1 else 0
+    expected = [{name: [0.5, bytes_to_host, [rank % num_gpus]] for name in backends.split()} for rank in range(2)]
+    assert json.loads(done.stdout.splitlines()[-1]) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "options", "contenders"),
+    [
+        (
+            "gpu_step_time",
+            "--width 64 --depth 2 --context 8 --vocabulary 32 --batch 2 --steps 1",
+            {"ddp_25", "replicas", "fsdp2", "shard_gradients", "shard_parameters"},
+        ),
+        ("gpu_collectives", "--sizes 4KiB", {"nccl", "staged 2 MiB", "copied"}),
+    ],
+)
+def test_benchmarks(
+    launch: Launch, emulated: dict[str, str], tmp_path: Path, name: str, options: str, contenders: set[str]
+) -> None:
+    """They fail if losses or sums differ."""
+    arguments = [*options.split(), "--ranks", "2", "--repeats", "1", "--results", str(tmp_path)]
+    done = launch(sys.executable, "-m", f"benchmarks.{name}", *arguments, env=emulated, timeout=500)
+    assert done.returncode == 0, done.stderr
+    lines = (tmp_path / name / "result.jsonl").read_text().splitlines()
+    assert contenders <= {json.loads(line).get("contender") for line in lines}
