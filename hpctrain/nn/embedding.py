@@ -42,7 +42,7 @@ class Embedding(Module):
         if self.training and self._has_checked and gpu_arrays_of(tokens):
             return tokens * is_known, lambda vectors: self._xp.where(is_known[..., None], vectors, vectors + nan)
         if int(is_known.sum()) < tokens.size:
-            raise ModelError(f"an embedding of tokens 0 to {self._num_tokens - 1} got {int(tokens[~is_known][0])}")
+            raise ModelError(f"an embedding of tokens 0 to {self._num_tokens - 1} got {int(tokens[is_known == 0][0])}")
         self._has_checked = True
         return tokens, keep
 

@@ -13,8 +13,8 @@ from hpctrain.arrays.host_transfers import to_device
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.nn.torch_autograd import eager
+from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.checks.same_samples import check_same_samples
-from hpctrain.parallel.checks.torch_late_reads import LateReads
 from hpctrain.tracing.torch_pytree import tensors_in
 
 _CPU = torch.device("cpu")

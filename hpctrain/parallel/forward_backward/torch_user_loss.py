@@ -18,7 +18,7 @@ import torch
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
-from hpctrain.parallel.checks.torch_late_reads import LateReads
+from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.forward_backward.torch_additivity import AdditivityResult, check_additivity
 from hpctrain.parallel.forward_backward.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in

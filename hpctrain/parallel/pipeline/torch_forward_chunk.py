@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.checks.torch_late_reads import LateReads
+from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
@@ -174,7 +174,7 @@ class ForwardChunk(ModuleChunk):
     def _hook(self, hook: Callable[..., Any], _: bool, module: torch.nn.Module, *given: Any) -> Any:
         """Before the first layer, hooks may change shapes. One that reads what another chunk computes ends there."""
         hides_all = module in self._not_needed
-        if self._has_begun or not (hides_all or _has_nan(given)):
+        if self._has_begun or module is self.module or not (hides_all or _has_nan(given)):
             return hook(module, *given)
         hidden = {x: shape_only(x, f"the activations of a {type(module).__name__}") for x in tensors_in(given)}
         hidden = {x: unknown for x, unknown in hidden.items() if hides_all or _has_nan(x)}

@@ -87,6 +87,8 @@ class PassLog:
                 self._add_to_trace("waiting", begin, waited)
                 begin = min(begin + waited, end.time)
                 passes.append((instruction, begin, end.time))
+            elif isinstance(instruction, Exchange):  # it takes time only if the other stage is late
+                all_waited += end.time - begin
             if self._trace is not None:
                 self._add_to_trace(_name(instruction), begin, end.time - begin)
             last = end

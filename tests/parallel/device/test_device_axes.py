@@ -34,6 +34,8 @@ class Block(nn.Module):
 class Text(nn.Module):
     """Stages run its `forward`. The layers of the first block have more than 65,536 weights."""
 
+    skips = False
+
     def __init__(self) -> None:
         super().__init__()
         self.embedding = nn.Embedding(TOKENS, 12)
@@ -41,10 +43,10 @@ class Text(nn.Module):
         self.head = nn.Linear(12, TOKENS, bias=False)
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        x = self.embedding(tokens)
+        x = first = self.embedding(tokens)
         for block in self.blocks:
             x = block(x)
-        return self.head(x)
+        return self.head(x + first if self.skips else x)
 
 
 class Loop:
@@ -178,13 +180,11 @@ def test_a_steady_step_only_waits_for_its_loss(
     loop = Loop(kind, device).distribute(group, **{axis: group.size}, schedule=schedule)
     for seed in range(3):
         batch = loop.batch(seed)
-        before = emulator.counts()
-        loop.step(*batch)
-    used = {name: count - before[name] for name, count in emulator.counts().items()}
+        with emulator.counted() as used:
+            loop.step(*batch)
     hpctrain.close(loop.model)
-    print("USED", kind, axis, schedule, used)
-    assert used["host_waits"] <= 1
-    assert used["bytes_to_host"] + used["bytes_to_device"] < 5 * 12 * 8  # the smallest activation of one sample
+    assert used.host_waits <= 1, used.waits
+    assert used.bytes_to_host + used.bytes_to_device < 5 * 12 * 8  # the smallest activation of one sample
 
 
 @pytest.mark.emulated
@@ -227,6 +227,29 @@ def test_samples_that_differ_in_a_later_step_are_refused(group: Group, device: t
         train(other, x, x)
     with pytest.raises(ModelError, match="got different samples"):
         hpctrain.predict(loop.model, other)
+    hpctrain.close(loop.model)
+
+
+@pytest.mark.many_cases
+def test_a_mean_over_real_tokens_is_refused_when_padding_begins(group: Group, device: torch.device) -> None:
+    loop = Loop("plain", device).distribute(group)
+    loop.loss_fn = lambda x, y: hpctrain.cross_entropy(x, y) * len(x)
+    x, y = loop.batch(0, 4 * group.size)
+    for _ in range(3):
+        loop.step(x, y.clamp(min=0))
+    y[0, 2:] = -100
+    with pytest.raises(ModelError, match="not the mean"):
+        [loop.step(x, y) for _ in range(2)]
+    hpctrain.close(loop.model)
+
+
+@pytest.mark.many_cases
+def test_a_skip_connection_between_stages_is_refused_in_a_later_step(group: Group, device: torch.device) -> None:
+    loop = Loop("plain", device).distribute(group, pipeline=group.size)
+    loop.step(*loop.batch(0))
+    loop.model.skips = True
+    with pytest.raises((ModelError, CommunicationError), match="need more than one tensor"):
+        loop.step(*loop.batch(1))
     hpctrain.close(loop.model)
 
 
