@@ -7,25 +7,22 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, namespace_of
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
-from hpctrain.collectives.device.operations import Queued
+from hpctrain.collectives.device.operations import Queued, all_reduce
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
-from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.gradient_sync.all_reduce import DeviceAllReduce
 from hpctrain.parallel.data.gradient_sync.reduce_scatter import ShardedGradients, sum_over_ranks
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.memory import private
-from hpctrain.parallel.trainable import Notes
 
 _MOST_QUEUED = 2  # temporary buffers: one being sent, and the next one
 
@@ -48,7 +45,10 @@ def _reduce_scatter(transport: DeviceTransport, whole: Any, own: Any, *, adds: b
 
 
 class DeviceReduceScatter(DeviceAllReduce):
-    """Implements `GradientSync` with permanent buffers, which get the mean for what this rank owns (ZeRO stage 1)."""
+    """Implements `GradientSync` with permanent buffers, which get the mean for what this rank owns (ZeRO stage 1).
+
+    If the loop reads gradients, they get the whole mean, by an all-reduce.
+    """
 
     def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport) -> None:
         super().__init__(group, transport)
@@ -56,27 +56,26 @@ class DeviceReduceScatter(DeviceAllReduce):
         self._stream: Any = None
         self.description = f"reduce_scatter ({group.size} shards of the optimizer's state)"
 
-    def finish_everywhere(self, notes: Notes) -> None:
-        """Followed by an all-gather."""
-        self.finish(notes)
-        gather_buckets(self._group, self._shards, self._gradient_buffers, self._transport)
-
     def add_owners(self, number: float) -> float:
         """The sum over all ranks."""
         return sum_over_ranks(self._group, number)
 
     def _average(self, number: int) -> Callable[[], object]:
         whole = self._gradient_buffers[number]
-        start = partial(_reduce_scatter, self._transport, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
         if whole.itemsize > 2 or not getattr(whole, "is_cuda", False):
-            return start().run
+            return self._start(whole).run
         # Another stream waits at once, so that the float32 copies of all buckets take turns in the same memory.
         cuda = namespace_of(whole).cuda
         stream = self._stream = self._stream or cuda.Stream(whole.device)
         stream.wait_stream(cuda.current_stream(whole.device))
         with cuda.stream(stream):
-            start().run()
+            self._start(whole).run()
         return lambda: cuda.current_stream(whole.device).wait_stream(stream)
+
+    def _start(self, whole: Any) -> Queued[Any]:
+        if self.read_gradients:
+            return all_reduce(self._transport, whole, Op.MEAN)
+        return _reduce_scatter(self._transport, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
 
 
 class DeviceBackwardReduceScatter(ShardedGradients):

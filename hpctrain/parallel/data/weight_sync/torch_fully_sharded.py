@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from zlib import crc32
 
@@ -34,6 +35,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
+from hpctrain.parallel.checks.torch_same_samples import _device_checksum
 from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
@@ -42,7 +44,8 @@ from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterS
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
 from hpctrain.parallel.parts.torch_part import plain
 
-_START = -1, -1  # in the place of the last two buckets, before the first of a pass
+_START = -1, -1, False  # in the place of the last two buckets, before the first of a pass
+_CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):
@@ -61,7 +64,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         super().__init__(group, shards, transport)
         self._gatherer = BucketGather(group, shards, transport)
         self._largest = largest or partial(group.all_reduce, op=Op.MAX)
-        self._places: Sequence[ParameterPlace] = []
+        self._places: Sequence[ParameterPlace] = []  # of meta tensors: see `ParameterSwitch.parameter`
         self._names: Sequence[str] = []
         self._parameters: Sequence[ParameterSwitch] = []
         self._weights: Sequence[torch.Tensor] = []  # for length, dtype and device of each bucket: without memory
@@ -70,10 +73,10 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._kept: Sequence[set[int]] = []  # these, and those of the modules around it
         self._whole: dict[int, GatheredBucket] = {}
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
-        self._last = _START  # the last two buckets that were gathered
-        self._next: dict[tuple[int, int], int] = {}  # which one has followed them
+        self._last = _START  # the last two buckets that were gathered, and whether the last one was in backward
+        self._next: dict[tuple[int, int, bool], int] = {}  # which one has followed them
         self._coming: tuple[int, Gathering] | None = None
-        self._is_ordinary = False  # whether parameters are ordinary tensors with all their values
+        self._ordinary: Sequence[torch.Tensor] = ()  # the parameters, while they have all their values
 
     @property
     def on_demand(self) -> WeightsOnDemand:
@@ -88,7 +91,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         own: Sequence[torch.Tensor],
     ) -> None:
         """Makes the parameters `ShardedTensor`s."""
-        self._places, self._weights = places, weights
+        self._places = [replace(place, parameter=_stand_in(place)) for place in places]
+        self._weights = weights
         self._own = [
             OwnedPart(part, self._shards.owned(len(whole), whole.itemsize).start)
             for part, whole in zip(own, weights, strict=True)
@@ -105,9 +109,9 @@ class TorchWeightsOnDemand(FullyShardedWeights):
     def read(self, index: int) -> torch.Tensor:
         """Gathers the buckets of its module, unless they are here."""
         place = self._places[index]
-        if self._is_ordinary:  # asked by a view that is older than `unwatch`
+        if self._ordinary:  # asked by a view that is older than `unwatch`
             with plain():
-                return place.flattened(place.parameter.detach())
+                return place.flattened(self._ordinary[index].detach())
         for number in self._needed[index]:
             if number not in self._whole or self._is_outdated(number):
                 self._fetch(number, index)
@@ -119,14 +123,13 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     def write(self, index: int, values: torch.Tensor) -> None:
         """Raises ModelError, on all ranks, unless all have made the same change."""
-        if self._is_ordinary:
+        if self._ordinary:
             return
         place = self._places[index]
-        checksum = crc32(values.cpu().view(torch.uint8).numpy().data)
         if self._coming is not None and self._coming[0] == place.bucket:
             self._settle()
         whole = self._whole.pop(place.bucket, None)  # it is only valid again if the change is
-        self._agree(index, checksum)
+        self._agree(index, _checksum(values, on_device=self._transport is not None))
         self._take_over(place, values)
         if whole is not None:
             gathered = whole.values()[place.start : place.stop]
@@ -163,7 +166,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
         is_coming = self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
         self._next[self._last] = number
-        last = self._last[1], number
+        last = self._last[1], number, torch._C._current_graph_task_id() != -1
         expected = self._next.get(last, -1)
         with self._group.calls.purpose("gather of weights"):
             is_alike = self._agree(index, bucket=number, prefetch=(is_coming, expected))
@@ -222,7 +225,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     def _gather_all(self) -> dict[int, GatheredBucket]:
         self.release()
-        if self._transport:
+        if self._transport and self._weights:  # a frozen stage has none
             require_same_gather(self._group, self._weights)
         return {number: self._gather(number)() for number in range(len(self._weights))}
 
@@ -232,7 +235,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
         If all ranks change them there, each keeps the changes of its own part.
         """
-        if self._is_ordinary:
+        if self._ordinary:
             yield
             return
         whole = self._gather_all()
@@ -241,14 +244,14 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 with torch.inference_mode(False):
                     values = in_own_storage(place.view(whole[place.bucket].values()))
                 stack.enter_context(switch.ordinary(values))
-            self._is_ordinary = True
+            self._ordinary = [switch.parameter for switch in self._parameters]
             try:
                 yield
             finally:
-                self._is_ordinary = False
+                self._ordinary = ()
                 with plain():
-                    for place in self._places:
-                        self._take_over(place, place.flattened(place.parameter.detach()))
+                    for place, switch in zip(self._places, self._parameters, strict=True):
+                        self._take_over(place, place.flattened(switch.parameter.detach()))
 
     def unwatch(self) -> None:
         """Makes the parameters ordinary tensors."""
@@ -256,7 +259,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         for place, parameter in zip(self._places, self._parameters, strict=True):
             elements = self._weights[place.bucket].new_empty(place.stop - place.start)
             parameter.unshard(place.shaped(elements))
-        self._parameters, self._own, self._is_ordinary = [], [], True
+        self._ordinary, self._own = [switch.parameter for switch in self._parameters], []
 
 
 class TorchWeightsForStep(TorchWeightsOnDemand):
@@ -276,7 +279,7 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
     @contextmanager
     def gathered(self) -> Iterator[None]:
         """Gathers all buckets."""
-        if self._is_ordinary:
+        if self._ordinary:
             yield
             return
         with self._group.calls.purpose("gather of a stage's weights"):
@@ -285,6 +288,17 @@ class TorchWeightsForStep(TorchWeightsOnDemand):
             yield
         finally:
             self.release()
+
+
+def _checksum(values: torch.Tensor, *, on_device: bool) -> int:
+    """Of 1-D weights. If it is computed `on_device`, the host waits, but the weights stay there."""
+    if not on_device:
+        return crc32(values.cpu().view(torch.uint8).numpy().data)
+    return int(_device_checksum(values.split(_CHECKED_AT_ONCE), values.device))
+
+
+def _stand_in(place: ParameterPlace) -> torch.nn.Parameter:
+    return torch.nn.Parameter(torch.empty(place.shape, device="meta"))
 
 
 def _buckets_of_modules(

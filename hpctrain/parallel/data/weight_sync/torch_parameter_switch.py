@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any, cast
+from weakref import ref
 
 import torch
 
@@ -27,10 +28,15 @@ class ParameterSwitch:
 
     def __init__(self, parameter: torch.Tensor, source: WeightSource, index: int, name: str) -> None:
         """Makes it sharded, with the values that `source` has for `index`; its memory is not used any more."""
-        self._parameter, self._source = parameter, source
+        self._reference, self._source = ref(parameter), source
         sharded = sharded_like(parameter, ShardedWeight(source, index, name))
         self._attributes = [*vars(sharded)]
         self._shard(sharded)
+
+    @property
+    def parameter(self) -> torch.Tensor:
+        """Held weakly: it refers to its source, and the garbage collector misses cycles that autograd also holds."""
+        return cast(torch.Tensor, self._reference())
 
     @contextmanager
     def ordinary(self, values: torch.Tensor) -> Iterator[None]:
@@ -46,7 +52,7 @@ class ParameterSwitch:
             yield
         finally:
             with plain():
-                is_replaced = not self._parameter.is_set_to(values)
+                is_replaced = not self.parameter.is_set_to(values)
             if is_replaced:  # by `p.data = ...`: earlier views keep the old values
                 bind(sharded, ShardedWeight(self._source, weight.index, weight.name))
             else:
@@ -59,18 +65,18 @@ class ParameterSwitch:
             other: Any = values.new_empty(0).set_(
                 values.untyped_storage(), values.storage_offset(), values.shape, values.stride()
             )
-        self._swap(other, unsharded_class(self._parameter))
+        self._swap(other, unsharded_class(self.parameter))
         other.__class__ = ShardedTensor
-        vars(other).update({name: vars(self._parameter).pop(name) for name in self._attributes})
+        vars(other).update({name: vars(self.parameter).pop(name) for name in self._attributes})
         return cast(ShardedTensor, other)
 
     def _shard(self, sharded: ShardedTensor) -> None:
-        vars(self._parameter).update(vars(sharded))
-        self._swap(sharded, _sharded_class(unmarked_class(self._parameter)))
+        vars(self.parameter).update(vars(sharded))
+        self._swap(sharded, _sharded_class(unmarked_class(self.parameter)))
 
     def _swap(self, other: torch.Tensor, own_class: type[torch.Tensor]) -> None:
         """Exchange the tensors behind two Python objects: only a new one can have `__torch_dispatch__`."""
-        parameter = self._parameter
+        parameter = self.parameter
         with plain():
             gradient, requires_grad = parameter.grad, parameter.requires_grad
             parameter.grad = None
