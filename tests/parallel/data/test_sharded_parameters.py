@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import weakref
 from collections.abc import Callable
@@ -277,6 +278,20 @@ def test_only_one_rank_may_have_a_gradient_of_the_first_bucket(apart: Group) -> 
         return common if num_ranks > 1 and apart.rank else common + num_ranks * model[-2].extra.sum()
 
     check(apart, make, loss)
+
+
+def test_one_collection_frees_a_deleted_model_and_a_kept_weight_stays_usable(apart: Group) -> None:
+    model, optimizer = made(apart)
+    squares(model, batch(apart)).backward()
+    optimizer.step()
+    trainable, weight, values = synchronizer_of(model, "").trainable, model[0].weight, model[0].weight.detach().clone()
+    parts = [*map(weakref.ref, (*trainable.owned_weights(), *trainable.owned_buffers()))]
+    model(batch(apart))
+    del model, optimizer, trainable
+    gc.collect()
+    assert torch.equal(weight, values)
+    del weight
+    assert not any(part() is not None for part in parts)
 
 
 def test_a_rank_that_reads_alone_is_told(apart: Group) -> None:

@@ -68,6 +68,7 @@ class DeviceReduceScatter(DeviceAllReduce):
         cuda = namespace_of(whole).cuda
         stream = self._stream = self._stream or cuda.Stream(whole.device)
         stream.wait_stream(cuda.current_stream(whole.device))
+        whole.record_stream(stream)  # the model may be deleted before its step
         with cuda.stream(stream):
             self._start(whole).run()
         return lambda: cuda.current_stream(whole.device).wait_stream(stream)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import nullcontext
+from functools import cached_property
 from typing import Any, TypeVar
 
 import numpy as np
@@ -177,10 +178,13 @@ class BackwardReduceScatter(ShardedGradients):
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group, shards)
         self._channel = group.nodes.channel()
-        self._queue = BucketQueue(group.worker, self._exchange, 1)
         self._broken = False
         self._on_stream: Any = nullcontext  # the stream on which gradients are computed
         self._changed = threading.Condition()
+
+    @cached_property
+    def _queue(self) -> BucketQueue:
+        return BucketQueue(self._group.worker, self._exchange, 1)
 
     def open(self, number: int, like: Any) -> Any:
         """Waits until there is room for it."""
@@ -207,6 +211,7 @@ class BackwardReduceScatter(ShardedGradients):
             self._on_stream = stream_of(own)
         with self._group.traffic.timed():
             self._queue.finish(len(self._own))
+        del self._queue  # a cycle, which would keep the gradients of a deleted model
 
     def _exchange(self, number: int, _: int) -> Steps[None]:
         """Reduce a gradient buffer to its owners. In the background."""

@@ -28,7 +28,7 @@ class ParameterSwitch:
 
     def __init__(self, parameter: torch.Tensor, source: WeightSource, index: int, name: str) -> None:
         """Makes it sharded, with the values that `source` has for `index`; its memory is not used any more."""
-        self._reference, self._source = ref(parameter), source
+        self._reference = ref(parameter)
         sharded = sharded_like(parameter, ShardedWeight(source, index, name))
         self._attributes = [*vars(sharded)]
         self._shard(sharded)
@@ -47,16 +47,16 @@ class ParameterSwitch:
         sharded = self.unshard(values)
         weight = sharded._sharded_weight
         assert weight is not None
-        weight.source = WholeWeight(values)
+        source, weight.source = weight.source, WholeWeight(values)
         try:
             yield
         finally:
             with plain():
                 is_replaced = not self.parameter.is_set_to(values)
             if is_replaced:  # by `p.data = ...`: earlier views keep the old values
-                bind(sharded, ShardedWeight(self._source, weight.index, weight.name))
+                bind(sharded, ShardedWeight(source, weight.index, weight.name))
             else:
-                weight.source = self._source
+                weight.source = source
             self._shard(sharded)
 
     def unshard(self, values: torch.Tensor) -> ShardedTensor:
