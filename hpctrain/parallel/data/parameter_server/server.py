@@ -69,6 +69,7 @@ class Server:
         self._version = 0
         self._connections: list[WorkerConnection] = []
         self._round: BackgroundTask[None] | None = None
+        self._thread = threading.current_thread()  # that of the loop; on a GPU, autograd's own opens a round
 
     def open(self) -> None:
         """Start a round; all workers have the weights of the shard."""
@@ -80,18 +81,21 @@ class Server:
         ]
         if self._route.transport:
             self._round = BackgroundTask(self._serve(), partial(self._group.calls.piece, "last pushes"))
-            _run_in_waits(self._round)
+            WHILE_WAITING.append(self._serve_in_wait)
         else:
             self._round = self._group.run_in_background("last pushes", self._serve())
 
     def close(self) -> None:
         """End the round: wait until all workers have left it; raises errors of the background thread."""
+        if self._serve_in_wait in WHILE_WAITING:
+            WHILE_WAITING.remove(self._serve_in_wait)
         if self._round is not None:
             self._round.wait()
 
     def check(self) -> None:
         """Raise errors of the background thread; without one, serve the requests that have arrived."""
         if self._round is not None and self._route.transport:
+            self._thread = threading.current_thread()
             self._round.test()
         if self._round is not None and self._round.has_ended:
             self._round.wait()
@@ -100,6 +104,14 @@ class Server:
     def farthest(self) -> int:
         """The clock of the worker with the most steps."""
         return max(connection.clock for connection in self._connections)
+
+    def _serve_in_wait(self) -> bool:
+        """Returns whether there was a request. Raises errors, because workers would never end this wait."""
+        if self._round is None or threading.current_thread() is not self._thread or not self._round.advance():
+            return False
+        if self._round.has_ended:
+            self.close()
+        return True
 
     def _serve(self) -> Steps[None]:
         while any(connection.is_open for connection in self._connections):
@@ -155,23 +167,6 @@ class Server:
         self.updates_missed.add(self._version - request.version)
         self.clocks_missed.add(connection.missed)
         self._version += 1
-
-
-def _run_in_waits(task: BackgroundTask[None]) -> None:
-    """Let the waits of this thread run a task. They raise its error, because workers would never end them."""
-    thread = threading.current_thread()
-
-    def work() -> bool:
-        if threading.current_thread() is not thread:
-            return False
-        advanced = task.advance()
-        if task.has_ended and work in WHILE_WAITING:
-            WHILE_WAITING.remove(work)
-            if advanced:
-                task.wait()
-        return advanced
-
-    WHILE_WAITING.append(work)
 
 
 class Push(NamedTuple):
