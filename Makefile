@@ -42,7 +42,7 @@ TRAIN_READY := .venv/.ready-$(EXTRAS)
 TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
-.PHONY: help train test test-all test-unit test-parallel test-system test-gpu check format hooks bench tune bench-gpu clean
+.PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
 .PHONY: test-versions test-oldest test-newest test-system-mpi
 .NOTPARALLEL:
 
@@ -52,7 +52,7 @@ help:  ## list these commands
 train: $(TRAIN_READY)  ## train: RANKS=8 JOB=file.toml ARGS="section.key=value ..." EXTRAS=mpi,torch,report
 	$(IN_VENV) mpirun -n $(RANKS) python -m hpctrain.train $(JOB) $(ARGS)
 
-test: test-unit test-parallel test-system  ## all tests that a change must pass, besides make check
+test: test-unit test-parallel test-emulated test-system  ## all tests that a change must pass, besides make check
 
 # Two commands, which share the cores: one alone would leave some idle. It fails if one of them does.
 SIDE_BY_SIDE = sh -c '$(1) & $(2); ended=$$?; wait $$! && exit $$ended'
@@ -62,22 +62,38 @@ SLOWEST := --durations 25
 FEWER_EXAMPLES := --hypothesis-profile few
 FEWER_CASES := --share-out -m "not gpu and not slow"
 FEWER_LAUNCHES := -m "not gpu and not slow"
+FEWER_ON_GPUS := gpu and not slow
+test-all: FEWER_ON_GPUS := gpu
 test-all: FEWER_EXAMPLES :=
 test-all: FEWER_LAUNCHES :=
 test-all: FEWER_CASES :=
 test-all: test  ## make test with every case in every world, and more examples
 
-UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST) $(FEWER_EXAMPLES) $(FEWER_LAUNCHES) tests/unit
-test-unit: $(TEST_READY) $(VENV)/cupy-wheel/.ready  ## no MPI: a process on each core; GPU tests on the stand-in for CuPy
-	$(IN_VENV) $(call SIDE_BY_SIDE,PYTHONPATH=tests/without_gpu python -m pytest -m gpu tests/gpu,$(UNIT))
+# Empty if torch is built for GPUs: the emulator of CUDA cannot replace its device.
+EMULATOR = $(shell ls $(VENV)/lib/*/site-packages/torch/lib 2>&1 | grep -qE 'libtorch_(cuda|hip)' || echo tests/without_gpu/cuda_emulator)
+STAND_INS = OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests/without_gpu$(if $(EMULATOR),:$(CURDIR)/$(EMULATOR)/autoload)"
 
-PARALLEL := -m pytest tests/parallel --ranks 4 --all-worlds $(SLOWEST)
+UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST) $(FEWER_EXAMPLES) $(FEWER_LAUNCHES) tests/unit
+test-unit: emulator $(VENV)/cupy-wheel/.ready  ## no MPI: a process on each core; tests/gpu on stand-ins
+	$(IN_VENV) $(call SIDE_BY_SIDE,$(STAND_INS) python -m pytest -m "$(FEWER_ON_GPUS)" tests/gpu,$(UNIT))
+
+WORLDS := --ranks 4 --all-worlds $(SLOWEST)
+PARALLEL := -m pytest tests/parallel $(WORLDS)
 test-parallel: $(TEST_READY)  ## tests of communication in worlds of 4, 3, 2 and 1 ranks, with MPI and without
 	$(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python $(PARALLEL) --with-mpi $(FEWER_CASES)
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 $(PARALLEL) $(FEWER_CASES)
 
+ON_GPUS := tests/parallel/device tests/parallel/habits/test_habits.py tests/parallel/distribute/test_compositions.py
+EMULATED = mpirun -n 4 python -m pytest -p cuda_emulator $(ON_GPUS) $(WORLDS) --with-mpi $(FEWER_CASES)
+test-emulated: emulator  ## the code for GPUs, on emulated ones; needs g++ and a CPU build of torch
+	$(if $(EMULATOR),$(IN_VENV) $(STAND_INS) $(EMULATED),@echo "NOT RUN: $@ needs a CPU build of torch; see the top of the Makefile")
+
+# Ahead of the tests, in whose time limits it would otherwise be compiled.
+emulator: $(TEST_READY)
+	$(if $(EMULATOR),$(IN_VENV) python $(EMULATOR)/build.py)
+
 # Most of them wait much of the time, so three run at once.
-test-system: $(TEST_READY) .venv-mpich/.ready  ## real launches of real commands
+test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) python -m pytest -n 3 --dist loadgroup $(SLOWEST) $(FEWER_LAUNCHES) tests/system
 
 # TESTS=test-unit, for example, runs a part.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -136,6 +137,17 @@ def hosts() -> None:
     else:
         if done.returncode:
             _do_without("HPCTRAIN_EXPECT_SLURM_HOSTS", f"no hosts to test with: {done.stderr.strip()}")
+
+
+@pytest.fixture(scope="session")
+def emulated_gpus(repository: Path) -> dict[str, str]:
+    """The environment in which a command has emulated GPUs. Skipped with a build of torch for real ones."""
+    emulator = repository / "tests/without_gpu/cuda_emulator"
+    try:
+        runpy.run_path(str(emulator / "build.py"))["torch_folder"]()
+    except ImportError as error:
+        pytest.skip(str(error))
+    return {"PYTHONPATH": str(emulator / "autoload"), "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 
 
 @pytest.fixture(scope="session")

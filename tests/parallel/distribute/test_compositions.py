@@ -8,12 +8,14 @@ from itertools import groupby
 from pathlib import Path
 
 import pytest
+import torch
 
 from benchmarks.compositions.rank import STATES, Cell, Trained, cells, compare, train
 from hpctrain.launch.world import World
 
 ROUNDING = 1e-10  # float64, through the quotients of AdamW
 SMALL = ("model.layers=2", "model.width=24", "model.heads=12")
+POSSIBLE = [state for state in STATES if state != "node_shared" or not torch.cuda.is_available()]
 
 
 @pytest.fixture(scope="module")
@@ -23,11 +25,11 @@ def serial(world: World, text: Path) -> Trained:
 
 def cross_section(num_ranks: int) -> Iterator[Cell]:
     """Each mesh once, with another schedule and another state; test_domain_of_sequences.py has those of "domain"."""
-    others = (cell for cell in cells(num_ranks) if cell.domain == 1)
+    others = (cell for cell in cells(num_ranks) if cell.domain == 1 and cell.state in POSSIBLE)
     by_mesh = groupby(others, lambda cell: (cell.data, cell.pipeline, cell.tensor))
     for number, (_, its) in enumerate(by_mesh):
         every = [*its]
-        yield every[4 * number % len(every)]
+        yield every[(len(POSSIBLE) - 1) * number % len(every)]
 
 
 @pytest.mark.mpi(min_size=2)
@@ -38,7 +40,7 @@ def test_every_mesh_trains_as_one_process(world: World, text: Path, serial: Trai
 
 @pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("state", POSSIBLE)
 def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trained, state: str) -> None:
     """`python -m benchmarks.compositions` shows them, also those of more ranks."""
     for cell in cells(world.group.size):

@@ -144,7 +144,7 @@ def differences(found: Result, expected: Result, initial: dict[str, Any] | None 
     yield from differing(found.steps, expected.steps, rounding, by_norm=bool(initial))
     if found.state and initial and found.state.keys() == expected.state.keys():
         change, wanted = (
-            torch.cat([(result.state[name].double() - initial[name]).flatten() for name in initial])
+            torch.cat([(result.state[name].double().cpu() - initial[name].cpu()).flatten() for name in initial])
             for result in (found, expected)
         )
         if not (error := (change - wanted).norm() / wanted.norm()) <= rounding:

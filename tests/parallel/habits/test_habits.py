@@ -13,11 +13,12 @@ import pytest
 from habits import refusals
 from habits.cells import Cell, CellRun, cells_of
 from habits.habit import Habit, all_habits
+from habits.loop import DEVICE
 from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
 REFUSED, ON_SOME_RANKS = refusals.read(refusals.REFUSED), refusals.read(refusals.ON_SOME_RANKS)
-SEED = 0
+SEED, SHARE = (0, 1 / 3) if DEVICE == "cpu" else (1, 1 / 10)
 
 
 def cells(habit: Habit) -> list[Cell]:
@@ -26,12 +27,12 @@ def cells(habit: Habit) -> list[Cell]:
 
 
 def share() -> list[Cell]:
-    """A cell of about every third habit, more often a cheap one. It stays the same when habits are added."""
+    """A cell of about `SHARE` of the habits, more often a cheap one. It stays the same when habits are added."""
     chosen = []
     for habit in all_habits().values():
         random, candidates = Random(f"{SEED} {habit.name}"), cells_of([habit])
         weights = [(1 if cell.width == "wide" else 4) * (1 if cell.mesh.ranks == 4 else 4) for cell in candidates]
-        if random.random() < 1 / 3 and "compile" not in habit.name:  # the compiler takes seconds to start
+        if random.random() < SHARE and "compile" not in habit.name:  # the compiler takes seconds to start
             chosen += random.choices(candidates, weights)
     return [cell for cell in chosen if not cell.is_in(ON_SOME_RANKS)]
 

@@ -1,4 +1,4 @@
-"""A training job on four hosts of two ranks, which share the cores of this machine: `on_hosts.py SETTING...`.
+"""Python on hosts that share the cores of this machine: `on_hosts.py HOSTS RANKS_PER_HOST SECONDS ARGUMENT...`.
 
 Linux shares cores out between sessions, and each host has its own. Who yields gives its core to its own session alone:
 so a rank that waits must sleep in the end, or it keeps the core from the one that it waits for.
@@ -14,9 +14,8 @@ sys.path.append(str(Path(__file__).parents[3]))  # for `benchmarks`
 from benchmarks.harness.hosts import hosts
 from benchmarks.harness.namespaces import enter_namespaces
 
-SECONDS = 200.0  # what takes longer hangs
-
 if __name__ == "__main__":
     enter_namespaces()
-    with hosts("1gbit") as made:
-        made.launch(["-m", "hpctrain.train", *sys.argv[1:]], ranks_per_host=2, seconds=SECONDS)
+    num_hosts, ranks_per_host, seconds = map(int, sys.argv[1:4])
+    with hosts("1gbit", num_hosts) as made:
+        made.launch(sys.argv[4:], ranks_per_host, seconds)
