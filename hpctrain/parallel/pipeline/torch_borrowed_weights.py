@@ -109,8 +109,8 @@ class Loans:
             return
         for name, peer in asked.items():
             with self._plan.axes["pipeline"].calls.piece(f'exchange of "{name}" with stage {peer}'), plain():
-                if peer == self._last:
-                    on_device.exchange(peer, self._own(name).detach().reshape(-1), empty)
+                if peer == self._last:  # a copy, because sharded weights have no memory of their own
+                    on_device.exchange(peer, self._own(name).detach().clone().reshape(-1), empty)
                 else:
                     self._prefetched[name] = on_device.exchange(peer, None, empty)
 
