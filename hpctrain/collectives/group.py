@@ -77,6 +77,7 @@ class Group:
         world_rank: number of this rank among all ranks of the job, used in messages.
         node, num_nodes: number of this rank's node, and the number of nodes in the group.
         local_rank, local_size: number of this rank within its node, and the number of ranks there.
+        places_on_node: these two in the world; before them in the launch, if the world is a part of that.
         comm: point-to-point messages for NumPy buffers, which all collectives use.
         node_comm: the same for the ranks of this node.
         nodes: the ranks by node, i.e. by shared memory.
@@ -92,7 +93,7 @@ class Group:
     calls: Calls
     worker: BackgroundWorker
     _shared_arrays: SharedArrays
-    _gpu_rank: int
+    places_on_node: list[tuple[int, int]]
     _receives: defaultdict[tuple[int, int], deque[object]]  # by sender and tag: see `receive_labelled`
 
     ladder = RenamedAttribute("thresholds")
@@ -143,7 +144,7 @@ class Group:
         self._device_paths = DevicePaths(self.nodes, self.calls, self._allocate_shared, prove, device_path)
         self._on_device = DeviceCollectives(self.nodes, self._device_paths)
         self._device_messages = DeviceMessages(self.comm, self._device_paths)
-        self._gpu_rank = self.local_rank if parent is None else parent._gpu_rank
+        self.places_on_node = [(self.local_rank, self.local_size)] if parent is None else parent.places_on_node
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
         self._all_reducer = AllReducer(self.nodes, self._shared_arrays, self._device_paths, self.thresholds, self.calls)
@@ -162,9 +163,14 @@ class Group:
 
         if not torch.cuda.is_available():
             return torch.device("cpu")
-        device = torch.device("cuda", self._gpu_rank % torch.cuda.device_count())
+        device = torch.device("cuda", self.own_gpu(torch.cuda.device_count()))
         torch.cuda.set_device(device)
         return device
+
+    def own_gpu(self, num_gpus: int) -> int:
+        """Which of so many visible GPUs is this rank's. Parts of a launch keep apart if it has a GPU for each rank."""
+        in_turn = self.places_on_node[-1][0] % num_gpus
+        return next((rank for rank, size in self.places_on_node if size <= num_gpus), in_turn)
 
     @property
     def device_path(self) -> str:

@@ -192,6 +192,8 @@ def join(
     # A part of the ranks does not see the others that use its cores.
     tables = agreed_tuning(comm, file, len(affinities) > cores or (of is not None and preparation.crowded))
     group = Group(comm, tables, watchdog.recorder, prove_cuda_aware, device_path)
+    if of is not None and launcher.local_rank is not None and launcher.local_size:
+        group.places_on_node.insert(0, (launcher.local_rank, launcher.local_size))
     atexit.register(group.worker.close)  # runs after functions registered later, such as the end of the stall watch
     used = preparation.threads
     if not preparation.threads_chosen and of is None:  # other ranks of the node use their share for something else

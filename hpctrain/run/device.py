@@ -34,4 +34,4 @@ def use_cupy_gpu(group: Group) -> None:
         num_gpus = cupy.cuda.runtime.getDeviceCount()
     except cupy.cuda.runtime.CUDARuntimeError as error:
         raise EnvironmentProblem(f'model.engine is "cupy", but CuPy does not find a GPU ({error})') from error
-    cupy.cuda.Device(group.local_rank % num_gpus).use()
+    cupy.cuda.Device(group.own_gpu(num_gpus)).use()

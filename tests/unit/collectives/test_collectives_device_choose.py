@@ -236,6 +236,22 @@ def test_ranks_with_and_without_a_gpu_agree_to_go_through_the_host() -> None:
     assert on_ranks(3, broadcast) == [[1.0] * 3] * 3
 
 
+@pytest.mark.parametrize(
+    ("places", "num_gpus", "gpu"),
+    [
+        ([(3, 4)], 4, 3),
+        ([(3, 4)], 1, 0),  # Slurm shows each rank its own
+        ([(5, 8)], 4, 1),
+        ([(3, 4), (1, 2)], 4, 3),  # the second of two trainings
+        ([(16, 64), (1, 4)], 4, 1),  # among the ranks of a simulation
+    ],
+)
+def test_the_gpu_of_a_rank_is_the_same_in_all_groups(places: list[tuple[int, int]], num_gpus: int, gpu: int) -> None:
+    world = Group(Solo())
+    world.places_on_node = places
+    assert world.own_gpu(num_gpus) == world.split(0).own_gpu(num_gpus) == gpu
+
+
 def test_a_path_is_opened_once(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     closed: list[nccl.NcclCommunicator] = []
