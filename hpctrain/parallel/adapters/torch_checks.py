@@ -47,7 +47,7 @@ def describe_module(model: torch.nn.Module) -> Iterator[tuple[tuple[str, str], s
             yield (name, "random numbers"), f"made of the random numbers {numbers:08x}"
         elif obstacle := library.obstacle(tensor):
             raise ModelError(f"cannot distribute a model whose {name} {obstacle}")
-        if library.is_overlapping(tensor):
+        elif library.is_overlapping(tensor):
             raise ModelError(
                 f"cannot distribute a model whose {name} has several elements that share the same memory (expanded "
                 "or overlapping strides): use clone()"

@@ -45,6 +45,8 @@ from hpctrain.parallel.parts.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.tracing.torch_init_recorder import RECORDER
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
@@ -158,6 +160,8 @@ class TorchTrainable:
     ) -> tuple[Bucket, OwnedPart]:
         """Fill a bucket with rank 0's weights; returns this rank's part: a view, or a copy with more bits."""
         parameters = [self._parameters[slot.index] for slot in slots]
+        if waiting := [parameter for parameter in parameters if hasattr(parameter, RECORDER)]:
+            materialize(waiting)
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
@@ -175,6 +179,8 @@ class TorchTrainable:
             view = self._places[slot.index].view(seen)
             # Weights gathered on demand free the storage of their bucket, which must be that of the parameters.
             parameter.data = view if self._on_demand else in_own_storage(view)
+        if self._on_demand:  # before the next bucket gets memory
+            weights.untyped_storage().resize_(0)
         names, orders = [self._names[slot.index] for slot in slots], [self._places[slot.index].order for slot in slots]
         return Bucket(weights, gradient_buffer, places, names, orders), part
 
