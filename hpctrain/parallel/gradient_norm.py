@@ -44,8 +44,7 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
         is_divided = plan.execution_mode.together and not isinstance(plan.partition, ReplicatedPartition)
         total = _sum_of_squares(plan.device_array, gradients)
         for axis in (*["data"] * is_divided, "pipeline", plan.parts_axis):
-            if plan.axes[axis].size > 1:
-                plan.axes[axis].all_reduce(total.reshape(1), Op.SUM)
+            plan.axes[axis].all_reduce(total.reshape(1), Op.SUM)
         return total**0.5
     norms = np.array([library_of(gradient).norm(gradient) for gradient in gradients])
     squares = norms * norms

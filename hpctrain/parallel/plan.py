@@ -394,8 +394,8 @@ def _agree_on_devices(world: Group, axes: Mapping[str, Group], like: Any, *, has
 
 def _fallback_warnings(axes: Mapping[str, Group], device_array: Any) -> list[str]:
     """Says so if "auto" has found no better path between GPUs than host memory. All ranks."""
-    groups = (axes[axis] for axis in ("data", "tensor", "experts", "pipeline") if axes[axis].size > 1)
-    if device_array is None or (group := next(groups, None)) is None or group.device_path != "auto":
+    group = max((axes[axis] for axis in ("data", "tensor", "experts", "pipeline")), key=lambda ranks: ranks.size)
+    if device_array is None or group.device_path != "auto":
         return []
     if not (path := group.describe_path(device_array)).startswith("staged"):
         return []

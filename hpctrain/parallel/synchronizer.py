@@ -341,7 +341,7 @@ class Synchronizer:
         """Discard everything that a failed pass has left. All ranks whose pass raised."""
         if self._has_raised:
             if self.plan.gradient_sync.overlaps_backward:
-                self._average()  # completes the running averages
+                self._average(adds_stages=False)  # completes the running averages; other stages may have none
                 self._trainable.forget_gradients()
             self._has_raised = self._started = False
             self._to_step.clear()
@@ -355,10 +355,10 @@ class Synchronizer:
                 "and use a strategy in which ranks share one model, such as all_reduce"
             )
 
-    def _average(self, adds_to_means: bool = False) -> None:
+    def _average(self, adds_to_means: bool = False, *, adds_stages: bool = True) -> None:
         self._check_turns()
         notes, self._notes = self._exchange(adds_to_means) if self._notes is None else self._notes, None
-        if self._tied.names:
+        if self._tied.names and adds_stages:
             self._add_stages(notes)
         self._trainable.hand_back(notes[: -self._options.num_notes])
         if self._read_gradients:

@@ -120,7 +120,6 @@ class TorchTrainable:
             connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
         self._views = ParameterViews(self._names, self._parameters)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
-        self._combines_buffers = self._shares_buffers and self._group.size > 1
         self._statistics, self._buffers = self._make_buffers(plan)
         self.state = TorchState(
             model,
@@ -187,10 +186,10 @@ class TorchTrainable:
     def _make_buffers(self, plan: Plan) -> tuple[Statistics, Buffers]:
         model, group, must_be_alike = self._model, self._group, plan.gradient_sync.is_reproducible
         if plan.is_on_device and len({buffer.device for buffer in statistics_of(model)}) <= 1:
-            statistics: Statistics = DeviceStatistics(model, group if self._combines_buffers else None)
+            statistics: Statistics = DeviceStatistics(model, group if self._shares_buffers else None)
         else:
             statistics = Statistics(model)
-        if plan.is_on_device and self._combines_buffers and not must_be_alike:
+        if plan.is_on_device and self._shares_buffers and not must_be_alike:
             return statistics, DeviceBuffers(model, statistics, group, plan.num_readers)
         return statistics, Buffers(model, statistics, group, plan.num_readers, must_be_alike=must_be_alike)
 
@@ -263,7 +262,7 @@ class TorchTrainable:
         is_partial = self._is_partial or bool(typed and typed.has_other_passes)
         self.complete_buffers()
         marks, self._are_complete = self._marks, False
-        is_whole, has_changed = any(marks) and not is_partial, self._combines_buffers and self._buffers.has_news()
+        is_whole, has_changed = any(marks) and not is_partial, self._shares_buffers and self._buffers.has_news()
         flags = is_whole, 1, self._has_raised, are_left, has_changed, *[s.is_foreign() for s in self._steps]
         return np.concatenate([np.array([*marks, *flags], np.float64), self._statistics.notes(any(marks))])
 
@@ -288,7 +287,7 @@ class TorchTrainable:
         self._missing_gradients.report(np.flatnonzero(marks < active).tolist(), self._marks)
         self._gradients.hand_back((marks > 0).tolist())
         self._statistics.take(statistics)
-        if self._combines_buffers:
+        if self._shares_buffers:
             self._buffers.combine(any_news=bool(changed_buffers[0]))
 
     def owned_buffers(self) -> Sequence[torch.Tensor]:

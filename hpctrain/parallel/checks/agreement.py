@@ -108,7 +108,7 @@ class OptionAgreement:
         self._num_steps = num_steps
         self._seen_weights = trainable.seen_weights
         has_one_model = plan.execution_mode.together and not plan.weight_sync.has_replicas
-        are_read = has_one_model and not plan.weight_sync.on_demand and plan.axes["data"].size > 1
+        are_read = has_one_model and not plan.weight_sync.on_demand
         self._names = [name for bucket in trainable.buckets for name in bucket.names if are_read]
         self._num_late_sums = 0  # they take turns by their own number, because steps may pass in between
         self._late_sum: LateRead | None = None

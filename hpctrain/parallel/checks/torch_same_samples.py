@@ -32,7 +32,7 @@ def checksum(samples: Any) -> int:
     return found
 
 
-def _device_checksum(samples: Any, device: torch.device) -> torch.Tensor:
+def device_checksum(samples: Any, device: torch.device) -> torch.Tensor:
     """Another checksum, 0-D int64 on a GPU: a sum of the bits with odd, scattered factors, modulo 2**64."""
     total = torch.zeros((), dtype=torch.int64, device=device)
     for tensor in tensors_in(samples):
@@ -81,7 +81,7 @@ class SampleCheck:
     def _late_checksum(self, samples: Any, gpu: torch.device) -> int:
         """Of the shapes of these samples, and of the values that all ranks know."""
         checksums = self._checksums
-        checksums.add(_device_checksum(samples, gpu))
+        checksums.add(device_checksum(samples, gpu))
         known = checksums.take(self._least(checksums.num_arrived() if torch.is_grad_enabled() else len(checksums)))
         return hash((*known, *(tuple(tensor.shape) for tensor in tensors_in(samples))))
 

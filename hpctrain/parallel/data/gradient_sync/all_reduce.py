@@ -46,7 +46,7 @@ class AllReduceGradients(PrivateGradientBuffers):
     def description(self) -> str:
         """The algorithm, and for arrays on a GPU the path; in that case all ranks must call."""
         path = self._group.describe_path(self._gradient_buffers[0]) if self._gradient_buffers else "host"
-        return f"all_reduce ({self._algorithm})" if path == "host" else f"all_reduce ({path})"
+        return f"all_reduce ({self._algorithm})" if path == "host" else f"all_reduce ({path.partition(';')[0]})"
 
     def finish(self, notes: Notes) -> None:
         """Average every gradient buffer over all ranks."""
@@ -61,18 +61,18 @@ class DeviceAllReduce(PrivateGradientBuffers):
     16-bit gradients are sent and summed in float32, and the mean is rounded once.
     """
 
+    overlaps_backward = True
+    fewest_buckets = BUCKETS_ON_DEVICE
+
     def __init__(self, group: Group, transport: DeviceTransport) -> None:
         super().__init__(group)
         self._transport = transport
         self._queue = DeviceBucketQueue(self._average)
-        self.overlaps_backward = group.size > 1
-        self.fewest_buckets = BUCKETS_ON_DEVICE if group.size > 1 else 1
         self.description = f"all_reduce ({transport.description})"
 
     def start(self, number: int) -> None:
         """Add the buffer to the queue."""
-        if self.overlaps_backward:
-            self._queue.fill(number)
+        self._queue.fill(number)
 
     def wait_for_started(self) -> None:
         """The host goes on."""
@@ -80,11 +80,10 @@ class DeviceAllReduce(PrivateGradientBuffers):
 
     def finish(self, notes: Notes) -> None:
         """All buffers start before the hosts meet, and the stream only waits if they have made the same call."""
-        if self._group.size > 1:
-            for number in range(len(self._gradient_buffers)):
-                self.start(number)
-            self._group.all_reduce(notes, Op.SUM)
-            self._queue.finish(len(self._gradient_buffers))
+        for number in range(len(self._gradient_buffers)):
+            self.start(number)
+        self._group.all_reduce(notes, Op.SUM)
+        self._queue.finish(len(self._gradient_buffers))
 
     def _average(self, number: int) -> Callable[[], object]:
         return operations.all_reduce(self._transport, self._gradient_buffers[number], Op.MEAN).run

@@ -35,7 +35,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, in_own_storage, take_over_changes
-from hpctrain.parallel.checks.torch_same_samples import _device_checksum
+from hpctrain.parallel.checks.torch_same_samples import device_checksum
 from hpctrain.parallel.data.gather_buckets import require_same_gather
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
@@ -294,7 +294,7 @@ def _checksum(values: torch.Tensor, *, on_device: bool) -> int:
     """Of 1-D weights. If it is computed `on_device`, the host waits, but the weights stay there."""
     if not on_device:
         return crc32(values.cpu().view(torch.uint8).numpy().data)
-    return int(_device_checksum(values.split(_CHECKED_AT_ONCE), values.device))
+    return int(device_checksum(values.split(_CHECKED_AT_ONCE), values.device))
 
 
 def _stand_in(place: ParameterPlace) -> torch.nn.Parameter:
