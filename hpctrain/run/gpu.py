@@ -1,4 +1,4 @@
-"""`Gpu`: what runs and forecasts ask of the GPU of a rank, in torch or CuPy. No method waits for it."""
+"""`Gpu`: what runs and forecasts ask of the GPU of a rank, in torch or CuPy. Only `release` waits for it."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ class Gpu(Protocol):
 
     def peak_bytes(self) -> int:
         """The most memory that the library's allocator has held, without that of CUDA and NCCL themselves."""
+
+    def release(self) -> None:
+        """After timings, return the allocator's unused memory, which NCCL could not take, and forget its peak."""
 
     def stream(self) -> Any:
         """The current one."""
@@ -63,6 +66,10 @@ class _TorchGpu:
     def peak_bytes(self) -> int:
         return int(self._cuda.max_memory_reserved(self._number))
 
+    def release(self) -> None:
+        self._cuda.empty_cache()
+        self._cuda.reset_peak_memory_stats(self._number)
+
     def stream(self) -> Any:
         return self._cuda.current_stream(self._number)
 
@@ -91,6 +98,9 @@ class _CupyGpu:
 
     def peak_bytes(self) -> int:
         return int(self._cupy.get_default_memory_pool().total_bytes())  # it keeps all, until memory runs out
+
+    def release(self) -> None:
+        self._cupy.get_default_memory_pool().free_all_blocks()
 
     def stream(self) -> Any:
         return self._cupy.cuda.get_current_stream()

@@ -412,7 +412,8 @@ class Run:
         on_gpu = self._gpu and all(gpu_arrays_of(bucket.weights) for bucket in synchronizer.trainable.buckets)
         axis = max(synchronizer.plan.axes.values(), key=lambda group: group.size)
         if all(self.world.comm.gather_objects(bool(on_gpu))) and self._gpu and axis.size > 1:
-            self._device_path = f", path: {axis.describe_path(self._gpu.zeros(1))}"
+            path = axis.describe_path(self._gpu.zeros(1)).partition(";")[0]  # a note has the reasons
+            self._device_path = f", path: {path}"
 
     @property
     def device_name(self) -> str:

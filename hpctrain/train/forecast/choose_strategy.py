@@ -201,7 +201,7 @@ def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None =
     """The same choice on every rank, based on measurements of rank 0 while the others wait. All ranks."""
     group = workload.group
     ranks = RankGroup(group.rank, group.size, group.comm.gather_objects)
-    nodes = time_nodes(group, use_gpu(job.model.engine, job.run.device, group))
+    nodes = time_nodes(group, gpu := use_gpu(job.model.engine, job.run.device, group))
     free = min(group.comm.gather_objects(nodes.free_bytes()))
 
     def find() -> StrategyChoice:
@@ -209,6 +209,8 @@ def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None =
 
     found = ranks.collect(lambda: find() if group.rank == 0 else None)[0]
     assert found is not None
+    if gpu:
+        gpu.release()
     return found
 
 

@@ -80,7 +80,7 @@ def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
     replicas = axes["data"] * axes["experts"]
     schedule = step_schedule(job.training, job.parallel, replicas, axes["pipeline"])
     num_samples = min(largest_micro_batch(job.training, replicas, schedule), len(workload.train))
-    nodes = time_nodes(world, use_gpu(job.model.engine, job.run.device, world))
+    nodes = time_nodes(world, gpu := use_gpu(job.model.engine, job.run.device, world))
     memory = min(world.comm.gather_objects(nodes.free_bytes()))
 
     def find() -> ModelTimings | None:
@@ -95,6 +95,8 @@ def time_model(job: Job, workload: Workload, blocks: Blocks) -> ModelTimings:
 
     found = ranks.collect(find)[0]
     assert found is not None
+    if gpu:
+        gpu.release()
     return found
 
 

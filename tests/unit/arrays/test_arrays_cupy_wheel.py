@@ -112,6 +112,7 @@ def import_cupy(folder: Path) -> Any:
 def main() -> None:
     ctypes.CDLL(sys.argv[1])
     stand_in, real = import_cupy(ROOT / "tests" / "without_gpu"), import_cupy(WHEEL)
+    stand_in.cuda.MemoryPool = type(stand_in.get_default_memory_pool())
     sources = {
         str(file): text for file in (ROOT / "hpctrain").rglob("*.py") if OF_CUPY.search(text := file.read_text())
     }

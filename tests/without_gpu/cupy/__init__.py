@@ -146,8 +146,16 @@ def concatenate(tup: Any, axis: int = 0, out: Any = None, *, dtype: Any = None, 
     return launch(lambda *values: np.concatenate(values, axis, dtype=dtype, casting=casting), *tup, out=out)
 
 
-def get_default_memory_pool() -> Any:
-    return SimpleNamespace(total_bytes=lambda: sum(memory.values.nbytes for memory in cuda.MEMORIES))
+class _MemoryPool:
+    def total_bytes(self) -> int:
+        return sum(memory.values.nbytes for memory in cuda.MEMORIES)
+
+    def free_all_blocks(self, stream: Any = None) -> None:
+        """It keeps none."""
+
+
+def get_default_memory_pool() -> _MemoryPool:
+    return _MemoryPool()
 
 
 def _as_strided(x: ndarray, shape: Any = None, strides: Any = None) -> ndarray:
