@@ -120,6 +120,7 @@ FLAGS: Mapping[str, float] = {
     "-n": RANKS_OF_A_NODE,
     "--cores-per-rank": 4096,
     "--gpus-per-node": 4096,
+    "--gpu-memory": 4096,
     "--warn-seconds": 65_535,  # Slurm's own limit for --signal
     "--repeats": ANY,
     "--steps": ANY,
