@@ -111,9 +111,7 @@ class TorchEngine(TorchChunks):
         sums = super().loss(forward_pass)
         return [*sums, torch.stack([layer.dropped for layer in self._experts]).mean()] if self._experts else sums
 
-    def backward(
-        self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True
-    ) -> torch.Tensor | None:
+    def backward(self, forward_pass: TorchPass, gradient: torch.Tensor | float, is_last: bool = True) -> Any:
         """Uses autograd. After a loss, `gradient` is its scale."""
         for layer in self._experts:
             layer.loss_scale = 0.0 if isinstance(gradient, torch.Tensor) else gradient  # for a single block

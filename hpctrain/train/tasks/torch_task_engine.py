@@ -142,7 +142,7 @@ class TaskEngine(LoopChunks):
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
-    ) -> torch.Tensor | None:
+    ) -> Any:
         if not self._stage:
             self._current = self._seeded[id(forward_pass)]
         return super()._backward(forward_pass, gradient, run)

@@ -319,7 +319,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
 
     def _backward(
         self, forward_pass: TorchPass, gradient: torch.Tensor | float, run: Callable[[torch.Tensor], None]
-    ) -> torch.Tensor | None:
+    ) -> Any:
         with self._blaming_the_cut():
             return super()._backward(forward_pass, gradient, run)
 

@@ -170,7 +170,7 @@ def test_a_loss_that_is_not_finite_leaves_the_weights_alone(train):
     assert found[7, "test_loss"] == pytest.approx(expected[7, "test_loss"], rel=1e-9)
 
 
-@pytest.mark.parametrize("task", [None, ChannelsLast()], ids=["built-in", "task"])
+@pytest.mark.parametrize("task", [pytest.param(None, marks=pytest.mark.slow), ChannelsLast()], ids=["built-in", "task"])
 @cases(
     "optimizer.name=adam",
     "optimizer.name=muon",

@@ -22,7 +22,7 @@ from typing import Any
 
 ROOT = Path(__file__).parents[3]
 WHEEL = Path(sys.prefix, "cupy-wheel")
-OF_CUPY = re.compile(r"(?:self\._)?(cupy|xp|nccl)\.([\w.]+)")
+OF_CUPY = re.compile(r"(?:self\._)?(cupy|xp|nccl)\.(?!_foreach)([\w.]+)")  # `xp` may also be torch
 WRONG = "cupy.cuda.Strem()\nxp.zeros(3, device=0)\nnccl.groupStart(1)\nnccl.NcclCommunicator(2)\n"
 
 
@@ -36,7 +36,8 @@ def test_the_package_and_the_stand_in_fit_the_wheel(tmp_path: Path) -> None:
     subprocess.run(["g++", "-xc++", "-", *options], input=source, check=True)
     done = subprocess.run([sys.executable, __file__, tmp_path / "nccl.so"], stdout=subprocess.PIPE, check=True)
     found = json.loads(done.stdout)
-    assert {place: fault for part in ("package", "stand-in") for place, fault in found[part].items() if fault} == {}
+    faults = [f"{place}: {fault}" for part in ("package", "stand-in") for place, fault in found[part].items() if fault]
+    assert not faults, "\n".join(faults)
     assert [*map(bool, found["wrong"].values())] == [True] * 4
     assert {"cupy.cuda.nccl.NcclCommunicator.reduceScatter", "cupy.ndarray.astype"} <= found["stand-in"].keys()
     assert any("nccl.NcclCommunicator" in place for place in found["package"])
@@ -82,9 +83,11 @@ def faults_of_stand_in(ours: Any, real: Any, place: str) -> Iterator[tuple[str, 
     is_own = str(getattr(ours, "__module__", getattr(ours, "__name__", ""))).startswith("cupy")
     is_called = inspect.isfunction(ours) or place.endswith(("Stream", "Event", "Device", "NcclCommunicator"))
     if is_own and is_called and (theirs := signature(real)):
-        names, parameters = [*inspect.signature(ours).parameters], [*theirs.parameters.values()]
-        needed = [one for one in parameters[len(names) :] if one.default is one.empty and "*" not in str(one)]
-        yield place, f"{names} instead of {theirs}" * bool(needed or names != [*theirs.parameters][: len(names)])
+        own = inspect.signature(ours).parameters
+        in_order = [name for name, one in own.items() if one.kind != one.KEYWORD_ONLY]
+        needed = {name for name, one in theirs.parameters.items() if one.default is one.empty and "*" not in str(one)}
+        fits = needed <= {*own} <= {*theirs.parameters} and in_order == [*theirs.parameters][: len(in_order)]
+        yield place, "" if fits else f"{[*own]} instead of {theirs}"
     if isinstance(ours, SimpleNamespace) or (is_own and (inspect.ismodule(ours) or inspect.isclass(ours))):
         for name, value in vars(ours).items():
             if name.startswith("_") or name == "Memory":  # of its machinery, with the name of another class

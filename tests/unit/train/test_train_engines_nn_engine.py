@@ -52,12 +52,12 @@ def train(engine: NnEngine, steps: range) -> None:
         engine.step(0.01)
 
 
-def test_a_batch_goes_to_the_gpu_and_two_numbers_come_back() -> None:
+def test_a_batch_goes_to_the_gpu_and_the_host_does_not_wait() -> None:
     engine = make(cupy, dropout=0.1)
     assert engine.device == "cuda:0"
     with cupy.cuda.counted() as copies:
         compute(engine, batch(0))
-    assert copies == {"to GPU": 3, "to host": 2, "waited": 2}, "inputs, targets and ids; loss and number of right ones"
+    assert copies == {"to GPU": 3}, "inputs, targets and ids"
     with cupy.cuda.counted() as copies:
         engine.step(0.01)
         engine.zero_grad()
