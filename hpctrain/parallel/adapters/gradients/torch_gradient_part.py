@@ -375,7 +375,7 @@ def _reduce(name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[st
     filled, asked = [piece if len(piece) else zeros[piece.dtype] for piece in pieces], {"dtype": dtype} if dtype else {}
     combine: Function
     if name in _NORMS:
-        combine, own = partial(torch.linalg.vector_norm, ord=order), torch._foreach_norm(filled, order, **asked)
+        combine, own = partial(torch.linalg.vector_norm, ord=order), torch._foreach_norm(filled, float(order), **asked)
         numbers = torch.stack(own).double()
     else:
         (piece,), (nothing, combine) = pieces, _REDUCTIONS[name]

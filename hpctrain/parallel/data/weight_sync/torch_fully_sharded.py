@@ -294,7 +294,7 @@ def _checksum(values: torch.Tensor, *, on_device: bool) -> int:
     """Of 1-D weights. If it is computed `on_device`, the host waits, but the weights stay there."""
     if not on_device:
         return crc32(values.cpu().view(torch.uint8).numpy().data)
-    return int(device_checksum(values.split(_CHECKED_AT_ONCE), values.device))
+    return int(device_checksum(torch.split(values, _CHECKED_AT_ONCE), values.device))
 
 
 def _stand_in(place: ParameterPlace) -> torch.nn.Parameter:
