@@ -37,7 +37,8 @@ def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8
 
     The curves fill the remaining space.
     """
-    head = [*_header(snapshot, width), Text()]
+    meaning = "train: the batch of the last logged step; test: the last evaluation" * bool(snapshot.steps)
+    head = [*_header(snapshot, width), Text(meaning, _QUIET)]
     metrics, num_charts = [*metric_curves(snapshot.lines).values()], max(2, width // _CHART_WIDTH)
     time_lines = [*_newest_values(metrics[num_charts:], width), *_speed(snapshot), *_sections(snapshot, width)]
     notices = _notices(snapshot)

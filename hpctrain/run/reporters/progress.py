@@ -21,6 +21,7 @@ class ProgressLines(Console):
         self._log_every = log_every
         self._window = rates.RecentSteps()
         self._said, self._last_step = {0}, 0
+        self._has_named_mean = False
 
     def on_start(self, info: RunInfo) -> None:
         """Show the header, and save which steps are always shown."""
@@ -32,7 +33,9 @@ class ProgressLines(Console):
         super().on_step(record)
         self._window.add(record)
         if record.step % self._log_every == 0 or record.step in self._said:
-            steps = len(self._window.newest) if record.step == self._last_step else 0
+            # Also on the first line with a mean, because a run may end before its last step.
+            steps = len(self._window.newest) if record.step == self._last_step or not self._has_named_mean else 0
+            self._has_named_mean |= steps > 1
             which = f"  (metrics: means over the last {steps} steps)" * (steps > 1)
             self.say(f"{self.position(record)}  {self._window.summary()}{which}")
 

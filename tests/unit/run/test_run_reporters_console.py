@@ -227,3 +227,8 @@ def test_the_bubble_is_taken_out_of_communication() -> None:
 def test_a_loop_without_epochs_has_the_mean_over_all_steps() -> None:
     assert "(mean over the last epoch, while training)" in end(SUMMARY)
     assert "(mean over all steps, while training)" in end(SUMMARY, dataclasses.replace(INFO, epochs=0))
+
+
+def test_a_run_that_ends_early_says_which_mean_its_lines_show() -> None:
+    lines = show(*map(step, range(1, 45)))
+    assert [line.endswith("(metrics: means over the last 10 steps)") for line in lines] == [False, True, False]

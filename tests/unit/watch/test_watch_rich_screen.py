@@ -54,6 +54,7 @@ def test_a_run_on_its_way() -> None:
     assert screen[0] == "job  running  step 100/400 (25%)  epoch 2/5  12.0 s left"
     assert screen[1] == "━" * 25 + "─" * 75
     assert screen[2:4] == ["4 ranks on 2 nodes, ring; cnn; cpu; srun", "runs/job/1"]
+    assert screen[4] == "train: the batch of the last logged step; test: the last evaluation"
     assert screen[5].split("   ")[0] == "loss  train 0.1  test 1"
     assert "accuracy, %  train 100.0  test 50.0" in screen[5]
     assert "speed  1,234 samples/s  40 ms a step  learning rate 0.01  rank 0 has sent 5 MB" in screen
