@@ -65,8 +65,11 @@ class CorpusRecord:
         return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON may hold half of an emoji
 
 
-def corpus_files(source: str, path: str) -> list[Path]:
-    """The file, or those of this source in the folder. Raises DataError if there are none."""
+def corpus_files(source: str, path: str, held_out: str = "") -> list[Path]:
+    """The file, or those of this source in the folder. Raises DataError if there are none.
+
+    `held_out`: the file or folder of test data, which is left out if it lies in that folder.
+    """
     if source == "stdlib":
         folder = Path(sysconfig.get_path("stdlib"))
         return [folder / name for name in library_files(folder)]
@@ -78,6 +81,9 @@ def corpus_files(source: str, path: str) -> list[Path]:
         if file.is_file() and not any(part.startswith((".", "_")) for part in file.relative_to(path).parts)
         if source == "text" or {*Path(file.name.lower()).suffixes} & {*ENDINGS[source]}
     ]
+    if held_out and not Path(path).resolve().is_relative_to(Path(held_out).resolve()):
+        tests = {file.resolve() for file in corpus_files(source, held_out)}
+        files = [file for file in files if file.resolve() not in tests]
     if not files:
         raise DataError(f"{path} has no {ENDINGS[source][0]} files: check data.path and data.source")
     return files

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -64,7 +65,8 @@ class TextClassification(TextTask, Classifier):
             label = int(label) if isinstance(label, float) and label.is_integer() else label
             if not isinstance(label, int | str) or not str(label).strip():
                 raise DataError(f'{record.place}: "{target}" is {label!r:.60}, but a class is a word or a whole number')
-            labels.append(record.text(str(label), target).strip())
+            word = record.text(str(label), target).strip()
+            labels.append(re.sub(r"^(-?\d+)\.0+$", r"\1", word))  # CSV has 1.0 as a text
         tokens = self.preprocessor(texts, truncation=True, max_length=self.max_tokens)["input_ids"]
         if not all(tokens):
             raise DataError(f'{records[tokens.index([])].place}: "{text}" is empty: remove this record')

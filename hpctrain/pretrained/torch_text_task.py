@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
@@ -14,6 +16,7 @@ from hpctrain.pretrained.token_cache import Corpus, tokenised
 from hpctrain.pretrained.torch_task import PretrainedTask
 
 _DEFAULT_TOKENS = 1024
+_CHECKED_TOKENS = 7
 
 
 class TextTask(PretrainedTask):
@@ -30,6 +33,16 @@ class TextTask(PretrainedTask):
                 f"data.max_tokens is {self._data.max_tokens:,}, but {self._name} takes at most {most:,}"
             )
         return self._data.max_tokens or min(most, _DEFAULT_TOKENS)
+
+    def shortened(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Inputs for the check of placements, which keeps all activations and logits several times, in float64.
+
+        Their tokens all differ: texts may begin alike, or repeat one token, which would hide errors.
+        """
+        short = {name: tensor[:, :_CHECKED_TOKENS].contiguous() for name, tensor in inputs.items()}
+        tokens, known = short["input_ids"], self.config.get_text_config().vocab_size
+        numbers = torch.arange(tokens.numel(), device=tokens.device).view_as(tokens)
+        return {**short, "input_ids": (known // 2 + numbers) % known}
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         """See `Encode`. `first`: the fields of the first record of the corpus."""
@@ -48,8 +61,11 @@ class TextTask(PretrainedTask):
         key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
         cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
 
-        def corpus(path: str) -> Corpus:
-            files = ranks.collect(lambda: [] if ranks.rank else corpus_files(data.source, path))[0]
+        def corpus(path: str, held_out: str = "") -> Corpus:
+            files = ranks.collect(lambda: [] if ranks.rank else corpus_files(data.source, path, held_out))[0]
+            if path and len(files) > 1:
+                names = ", ".join(file.name for file in files[:5]) + ", ..." * (len(files) > 5)
+                self.report.append(f"{len(files):,} files of {path} are read as one corpus: {names}")
             first = ranks.collect(lambda: [] if ranks.rank else first_fields(files, path))[0]
             blocks = blocks_of(data.source, files, by_line=by_line)
             return tokenised(
@@ -69,6 +85,6 @@ class TextTask(PretrainedTask):
                     raise DataError(f"{record.place} has a token that is not among the {known:,} of {self._name}")
             return records, labels
 
-        train = corpus(data.path)
+        train = corpus(data.path, data.test_path)
         self.fingerprint["tokens"] = train.checksum
         return train, corpus(data.test_path) if data.test_path else train

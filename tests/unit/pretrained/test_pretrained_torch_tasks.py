@@ -201,3 +201,24 @@ def test_a_name_on_the_hub_is_not_taken_for_a_folder_of_the_run(tmp_path):
     for name in ("gpt2", "openai-community/gpt2"):
         record = JobRecord(folder / "job.json", {"model.pretrained": name})
         assert with_present_paths(record).settings["model.pretrained"] == name
+
+
+@pytest.mark.parametrize("held_out", ["tests", "tests/c.jsonl"])
+def test_test_data_inside_the_folder_are_not_trained_on(task_of, tmp_path, held_out):
+    (tmp_path / "texts" / "tests").mkdir(parents=True)
+    for number, name in enumerate(["a", "b", "tests/c"]):
+        write_jsonl(tmp_path / "texts" / f"{name}.jsonl", [{"text": f"w{number}"}])
+    paths = f"data.path={tmp_path / 'texts'}", f"data.test_path={tmp_path / 'texts' / held_out}"
+    task = task_of("llama", [], *paths, "data.test_fraction=0.2")
+    assert shown(task) == ["<s> w0 </s>", "<s> w1 </s>"]
+    assert task.report[0].endswith("are read as one corpus: a.jsonl, b.jsonl")
+
+
+def test_a_whole_number_with_a_point_is_the_same_class(task_of, tmp_path):
+    (tmp_path / "a.csv").write_text("text,label\nw1,10.0\nw2,9\nw3,9.00\n")
+    task = task_of("bert", [], f"data.path={tmp_path / 'a.csv'}", kind="text_classification")
+    assert [label for _, label in task.datasets()[0]] == [1, 0, 0]
+
+
+def test_no_kernels_are_taken_from_the_hub(task_of):
+    assert not task_of("llama", [{"text": "w1"}]).model().use_kernels
