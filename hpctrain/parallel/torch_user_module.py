@@ -42,8 +42,19 @@ from hpctrain.parallel.tensor.torch_placed_names import without_tied
 from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.schedules.cut import chunk_ranges, cut_evenly
-from hpctrain.tracing.torch_deferred_init import materialize, standing_in, why_whole, without_memory
+from hpctrain.tracing.torch_deferred_init import materialize, stand_in, standing_in, why_whole, without_memory
 from hpctrain.tracing.torch_pytree import tensors_in
+
+
+def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, LayerPlacement]:
+    """Those that the module of a job defines for `parallel.tensor=degree`. Raises ModelError if it has none."""
+    if not (placements := own_placements(module)):
+        raise ModelError(
+            f"parallel.tensor={degree}: a {type(module).__name__} does not define how its layers are divided: add a "
+            'method, such as def tensor_placements(self): return {"expansion": hpctrain.column(), "contraction": '
+            "hpctrain.row()}"
+        )
+    return placements
 
 
 class UserModule:
@@ -76,13 +87,7 @@ class UserModule:
         if not placements and axes.tensor.size == 1:
             return
         if placements is None:
-            placements = own_placements(module)
-            if not placements:
-                raise ModelError(
-                    f"parallel.tensor={axes.tensor.size}: a {type(module).__name__} does not define how its layers are "
-                    'divided: add a method, such as def tensor_placements(self): return {"expansion": '
-                    'hpctrain.column(), "contraction": hpctrain.row()}'
-                )
+            placements = required_placements(module, axes.tensor.size)
             if axes.num_stages > 1:
                 placements = without_tied(module, placements)
         with standing_in(module):
@@ -289,6 +294,10 @@ class LoopModule(UserModule):
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Also reduces the optimizers."""
+        if self._settings.shard == "parameters" and chunks is None and not (self._layers or self._samples):
+            stand_in(self._module)  # trained weights get their values bucket by bucket, as they are sharded
+            materialize(parameter for parameter in self._module.parameters() if not parameter.requires_grad)
+            return self._cut(None)
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)

@@ -77,6 +77,12 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
         return LossTerms(task, upcast(outputs), example, 2)
 
 
+def checked_inputs(task: Task, example: Any, job: Job) -> Any:
+    """Those with which a division of the model is checked. `domain` needs all positions, and `tensor` does not."""
+    inputs, shortened = task.inputs(example), getattr(task, "shortened", None)
+    return shortened(inputs) if shortened and job.parallel.tensor != 1 and job.parallel.domain == 1 else inputs
+
+
 def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tuple[Any, float]:
     """One or several, and the learning rate that the schedule scales; each group has its factor of that."""
     optimizer = task.optimizer(module)

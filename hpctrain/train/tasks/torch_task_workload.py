@@ -45,7 +45,14 @@ from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import on_device, upcast
-from hpctrain.train.tasks.torch_task_model import create_module, generators_kept, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_model import (
+    checked_inputs,
+    create_module,
+    generators_kept,
+    optimizer_of,
+    seeded,
+    try_out,
+)
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
 from hpctrain.train.tasks.torch_terms import LossTerms
 
@@ -121,7 +128,7 @@ class TaskWorkload:
         self._size_check = size_check
         self._model.restore()
         example = self._prepare(self.train.example.targets, _CPU)
-        inputs = () if overrides(self._task, "step") else self._task.inputs(example)
+        inputs = () if overrides(self._task, "step") else checked_inputs(self._task, example, job)
         sixteen_bits = Precision(self.training.precision).sixteen_bits
         dtype = getattr(torch, sixteen_bits) if sixteen_bits else None
         blocks = _TaskBlocks(self._model, inputs, job, partial(self._model.lend, device=self._device, dtype=dtype))

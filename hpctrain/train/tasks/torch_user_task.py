@@ -18,6 +18,7 @@ from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
 from hpctrain.tracing.torch_pytree import is_tensor
@@ -31,7 +32,7 @@ from hpctrain.train.task import Callback, Task
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
-from hpctrain.train.tasks.torch_task_model import create_module, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import task_loader
 
@@ -77,12 +78,16 @@ class UserTask:
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, run.world))
         if expected is None and job.run.forecast:
             expected = self._forecast(job, data, fits)
-        module = ranks.each(lambda: create_module(task, job, self._device, deferred=is_divided, size_check=fits))
+        deferred = is_divided or (job.parallel.shard == "parameters" and hasattr(task, "deferred_model"))
+        deferred &= job.optimizer.name != "adagrad"  # it creates its state from the weights at once
+        module = ranks.each(lambda: create_module(task, job, self._device, deferred=deferred, size_check=fits))
+        if mesh.axes["tensor"] > 1:
+            ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
         example = ranks.each(lambda: prepare(data.train.example.targets))
         terms = ranks.each(lambda: try_out(task, module, example))
         optimizer, base_lr = ranks.each(lambda: optimizer_of(task, module, job.optimizer))
         check_lr_factors(job.optimizer.lr_factors, module, ranks)
-        inputs = ranks.each(lambda: task.inputs(example) if is_divided or mesh.axes["domain"] > 1 else ())
+        inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
         accumulate = num_accumulated(job.training, run.world.size, len(data.train))
         synchronizer = distribute_with(
             module,

@@ -64,8 +64,8 @@ def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("stages", [True, False])
-def test_they_train_as_one_process(group: Group, stages: bool) -> None:
+@pytest.mark.parametrize(("stages", "shard"), [(True, "none"), (False, "none"), (False, "parameters")])
+def test_they_train_as_one_process(group: Group, apart: Group, stages: bool, shard: str) -> None:
     serial = make()
     begun = {name: its.clone() for name, its in serial.state_dict().items()}
     expected, optimizer = [], torch.optim.AdamW(serial.parameters(), lr=0.01)
@@ -79,6 +79,8 @@ def test_they_train_as_one_process(group: Group, stages: bool) -> None:
     assert all(its.is_meta for its in model.layers.parameters() if its.ndim > 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     asked: dict[str, Any] = {"pipeline": group.size, "example_inputs": (INPUTS[:2],)} if stages else {}
+    if shard != "none":
+        group, asked = apart, {"shard": shard, "bucket_bytes": 700}
     made, optimizer = hpctrain.distribute(model, optimizer, group=group, read_gradients=False, **asked)
     for name, its in made.state_dict().items():
         assert torch.equal(its, begun[name]), name

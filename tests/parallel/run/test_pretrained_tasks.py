@@ -14,6 +14,9 @@ from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, ModelError
+from hpctrain.parallel import torch_user_module
+from hpctrain.pretrained.hub import model_folder
+from hpctrain.pretrained.torch_weights import UnreadWeights
 from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
@@ -177,3 +180,59 @@ def test_all_ranks_refuse_bad_input_together(group, folder):
         train(folder, "other", *settings)
     with pytest.raises(ModelError, match=r'model\.pretrained "\./no/such/model" is no folder'):
         train(folder, "other", *settings, "model.pretrained=./no/such/model")
+
+
+def test_placements_are_checked_with_a_few_tokens(group, folder, monkeypatch):
+    shapes, check = [], torch_user_module.check
+
+    def noting(module, placements, inputs, *others, **options):
+        shapes.append(inputs["input_ids"].shape)
+        return check(module, placements, inputs, *others, **options)
+
+    monkeypatch.setattr(torch_user_module, "check", noting)
+    data = corpus(group, folder, "llama", [{"text": "w1 " * 30}] * 8)
+    train(folder, "run", "task.kind=causal_lm", *data, "training.max_steps=1", "parallel.tensor=2")
+    assert shapes == [(2, 7)] * (group.rank == 0 and group.size % 2 == 0)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_sharded_weights_are_read_bucket_by_bucket(group, folder, monkeypatch):
+    read, held, give_memory = [], [], UnreadWeights.give_memory
+
+    def counting(self, tensors):
+        give_memory(self, tensors)
+        read.extend(tensors)
+        held.append(sum(tensor.untyped_storage().nbytes() > 0 for tensor in read))
+
+    data = corpus(group, folder, "llama", [{"text": text} for text in TEXTS])
+    settings = ("task.kind=causal_lm", *data, "training.max_steps=1", "training.precision=bf16_mixed")
+    _, expected = train(folder, "whole", *settings)
+    monkeypatch.setattr(UnreadWeights, "give_memory", counting)
+    _, losses = train(folder, "sharded", *settings, "parallel.shard=parameters", "comm.bucket_bytes=50000")
+    assert held == [1] * 8
+    assert losses == expected
+
+
+def test_an_optimizer_that_creates_its_state_at_once(group, folder):
+    data = corpus(group, folder, "gpt2", [{"text": text} for text in TEXTS])
+    settings = ("task.kind=causal_lm", *data, "training.max_steps=3", "optimizer.name=adagrad")
+    expected, *others = (train(folder, f"run{number}", *settings, *mesh)[1] for number, mesh in enumerate(MESHES))
+    assert others == [pytest.approx(expected, abs=1e-5, rel=0)] * 3
+
+
+def test_one_rank_downloads_and_the_cache_needs_no_request(group, folder, monkeypatch):
+    requests, cached, commit = [], folder / "models--lab--tiny", "a" * 40
+    snapshot = cached / "snapshots" / commit
+
+    def download(name, **_):
+        requests.append(name)
+        (cached / "refs").mkdir(parents=True, exist_ok=True)
+        (cached / "refs" / "main").write_text(commit)
+        return save_model(snapshot, "gpt2")
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder))
+    for downloads in (group.rank == 0, False):
+        requests.clear()
+        assert model_folder("lab/tiny", fit.joined_world().ranks, for_images=False) == snapshot
+        assert bool(requests) == downloads

@@ -387,3 +387,11 @@ def test_fit_tells_how_a_script_is_continued(folder):
     result = hpctrain.fit(Words(), *QUIET, "training.max_steps=1", f"run.dir={folder}")
     advice = json.loads(RunDir(result.dir).begin.read_text())["how_to_continue"]
     assert advice == f"the same command, with HPCTRAIN_SETTINGS='run.dir={folder} run.resume=auto'"
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+def test_a_model_without_placements_is_told_the_method_to_add(group, folder, monkeypatch):
+    monkeypatch.delattr(Net, "tensor_placements")
+    with pytest.raises(hpctrain.ModelError, match=r"a Net does not define .* def tensor_placements\(self\)"):
+        fit(Words(), folder, f"parallel.tensor={group.size}")
