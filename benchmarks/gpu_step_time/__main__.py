@@ -6,7 +6,7 @@ fully_shard on each block (fsdp2), and sharded gradients beside fully_shard that
 (fsdp2_kept). In bfloat16, replicas use autocast, and shards keep weights in 16 bits; all sum gradients in float32.
 
 Milliseconds of one step on the slowest rank; the host waits for its GPU after each sample. Contenders take turns. After
-the warm-up all who communicate have the same loss, to 1e-5 in float32 and 2^-8 in bfloat16: the run fails otherwise.
+the warm-up each has the loss of its peers, to 1e-5 in float32 and 2e-4 in bfloat16: the run fails otherwise.
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ from torch.nn.functional import cross_entropy
 
 import hpctrain
 import hpctrain.compat.torch_distributed  # for its rendezvous
-from benchmarks.gpu_step_time.__main__ import PRECISIONS, SIZES
+from benchmarks.gpu_step_time.__main__ import PEERS, PRECISIONS, SIZES
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import Gpt
 from benchmarks.harness.same_loss import LOSS_TOLERANCE, check_losses
 from benchmarks.harness.samples import Sample, append_samples
 
 WARM_UP_STEPS = 4  # DDP rebuilds its buckets in these
-BFLOAT16_ROUNDING = 2**-8
+BFLOAT16_TOLERANCE = 2e-4  # peers round at the same places, but another order of a sum changes some roundings
 
 
 @dataclass(frozen=True)
@@ -116,8 +116,10 @@ def main() -> None:
         losses[name] = comm.allreduce(trainings[name].train(tokens, WARM_UP_STEPS)) / comm.size
     if comm.rank == 0:
         print("losses:", ", ".join(f"{name} {loss:.7g}" for name, loss in losses.items()), flush=True)
-    del losses["alone"]
-    check_losses(losses, BFLOAT16_ROUNDING if is_mixed else LOSS_TOLERANCE)
+    for ours, peers in PEERS.items():
+        check_losses(
+            {name: losses[name] for name in (ours, *peers)}, BFLOAT16_TOLERANCE if is_mixed else LOSS_TOLERANCE
+        )
     case, samples = {"precision": asked.precision, "ranks": comm.size}, []
     for repeat, name in in_turns(trainings, asked.repeats):
         trainings[name].train(tokens, 1)
