@@ -68,7 +68,7 @@ def _obstacle(device: int) -> str:
     return ""
 
 
-class Gpu(Protocol):
+class GpuDriver(Protocol):
     """Memory of a GPU, which the host can only copy."""
 
     def upload(self, values: np.ndarray) -> GpuMemory:
@@ -78,7 +78,7 @@ class Gpu(Protocol):
         """Copy an array from the GPU."""
 
 
-def round_trip(comm: Communicator, gpu: Gpu) -> None:
+def round_trip(comm: Communicator, gpu: GpuDriver) -> None:
     """Send numbers on the GPU to this rank itself; raises EnvironmentProblem for wrong results."""
     import numpy as np
 
@@ -104,7 +104,7 @@ def _load_driver() -> tuple[str, ctypes.CDLL]:
 
 
 class CudaDriver:
-    """Implements `Gpu` by the library of NVIDIA's driver, or by HIP, which has the same functions."""
+    """Implements `GpuDriver` by the library of NVIDIA's driver, or by HIP, which has the same functions."""
 
     def __init__(self, device: int) -> None:
         """Raises EnvironmentProblem if there is no driver or no such GPU."""
