@@ -22,11 +22,11 @@ from hpctrain.collectives.calls import NOTHING, Calls, GroupRequest, Payload, Pa
 from hpctrain.collectives.device.choose import DevicePaths
 from hpctrain.collectives.device.collectives import DeviceCollectives
 from hpctrain.collectives.device.cuda_aware import Prove, unproved
-from hpctrain.collectives.device.messages import DeviceMessages
 from hpctrain.collectives.device.operations import Queued
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.messages import check_surplus, sendable, surplus
 from hpctrain.collectives.nodes import Nodes
+from hpctrain.collectives.offered_messages import OfferedMessages
 from hpctrain.collectives.operands import (
     any_length,
     check_colors,
@@ -143,7 +143,7 @@ class Group:
         self._receives = defaultdict(deque)
         self._device_paths = DevicePaths(self.nodes, self.calls, self._allocate_shared, prove, device_path)
         self._on_device = DeviceCollectives(self.nodes, self._device_paths)
-        self._device_messages = DeviceMessages(self.comm, self._device_paths)
+        self._offered_messages = OfferedMessages(self.comm, self._device_paths)
         self.places_on_node = [(self.local_rank, self.local_size)] if parent is None else parent.places_on_node
         self.worker = BackgroundWorker() if parent is None else parent.worker
         self._has_own_worker = parent is None
@@ -270,8 +270,8 @@ class Group:
         self._check_rank(dest)
         check_readable("send", array)
         with self.calls.message("send", array, dest):
-            if self._device_messages.may_carry(array, dest):
-                self._device_messages.send(self, array, dest, USER_TAGS + tag)
+            if self._offered_messages.may_carry(array, dest):
+                self._offered_messages.send(self, array, dest, USER_TAGS + tag)
             else:
                 array_steps.send(self.comm, array, dest, USER_TAGS + tag, on_host).run()
 
@@ -283,8 +283,8 @@ class Group:
         self._check_rank(source)
         check_writable("recv", array)
         with self.calls.message("recv", array, source):
-            if self._device_messages.may_carry(array, source):
-                return self._device_messages.recv(self, array, source, USER_TAGS + tag, self._receives[source, tag])
+            if self._offered_messages.may_carry(array, source):
+                return self._offered_messages.recv(self, array, source, USER_TAGS + tag, self._receives[source, tag])
             return array_steps.recv(self.comm, array, source, USER_TAGS + tag, self._receives[source, tag]).run()
 
     def barrier(self) -> None:
@@ -459,7 +459,7 @@ class Group:
             self.worker.close()
         self._all_reducer.close()
         self.calls.close()
-        self._device_messages.close()
+        self._offered_messages.close()
         self._device_paths.close()
         self.nodes.close()
         self.comm.close()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.resilience.stop_request import SIGNALS
-from hpctrain.supervise.nodes import Allocation
+from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.sweep import MEMORY, PREFIX, memory_of, sweep
 from hpctrain.whole_file import why_not_written
 
@@ -84,7 +84,7 @@ def _sweep_abandoned() -> None:
 
 def _clean_up(name: str, folder: Path, nodes: Sequence[str]) -> None:
     sweep(name)
-    Allocation(name, nodes).sweep(None)
+    AllocatedNodes(name, nodes).sweep(None)
     shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -1,4 +1,4 @@
-"""`Allocation`: the nodes of the Slurm job in which a supervisor runs, and which of them still answer."""
+"""`AllocatedNodes`: the nodes of the Slurm job in which a supervisor runs, and which of them still answer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _STEPS_AT_ONCE = 16
 _NAME_OF_NODE = ("printenv", "SLURMD_NODENAME")
 
 
-class Allocation:
+class AllocatedNodes:
     """Outside of a Slurm job it has no nodes.
 
     Attributes:

@@ -25,7 +25,7 @@ from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.supervise.guard import Guard
 from hpctrain.supervise.launch import Launch, Program, RankPlacement
-from hpctrain.supervise.nodes import Allocation
+from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.stalls import StallCheck
 from hpctrain.supervise.sweep import memory_of
 from hpctrain.whole_file import read_json_object, write_json
@@ -102,7 +102,7 @@ class Supervisor:
     def __init__(self, name: str, folder: Path, program: Program, policy: RestartPolicy, nodes: list[str]) -> None:
         """`name`: unique among supervisors; `folder`: see `Supervision`; `nodes`: of the Slurm job, with the spares."""
         self._name, self._folder, self._program, self._policy = name, folder, program, policy
-        self._allocation, self._num_nodes = Allocation(name, nodes), len(nodes)
+        self._allocation, self._num_nodes = AllocatedNodes(name, nodes), len(nodes)
         self._orders = Orders(began=time.time())
         self._stop = StopRequest()
         self._num_launches = self._idle_starts = 0

@@ -41,12 +41,12 @@ class DeviceCollectives:
     def all_reduce(self, array: Any, op: Op, *, compare: bool = True) -> Queued[Any] | None:
         """In place."""
         transport = self._for_reduction("all_reduce", array, op, compare=compare)
-        return transport and operations.all_reduce(transport, array, op)
+        return operations.all_reduce(transport, array, op) if transport else None
 
     def reduce_scatter(self, array: Any, op: Op) -> Queued[Any] | None:
         """See `Group`."""
         transport = self._for_reduction("reduce_scatter", array, op)
-        return transport and operations.reduce_scatter(transport, array, op)
+        return operations.reduce_scatter(transport, array, op) if transport else None
 
     def all_gather(self, array: Any) -> Queued[Any] | None:
         """See `Group`."""
@@ -73,7 +73,7 @@ class DeviceCollectives:
     def broadcast(self, array: Any, root: int) -> Queued[Any] | None:
         """In place."""
         transport = self._agreed("broadcast", array, prod(array.shape), root)
-        return transport and operations.broadcast(transport, array, root)
+        return operations.broadcast(transport, array, root) if transport else None
 
     def _for_reduction(self, name: str, array: Any, op: Op, *, compare: bool = True) -> DeviceTransport | None:
         if not self._paths.may_transport(array) or not operations.can_reduce(array, op):

@@ -1,4 +1,4 @@
-"""`DeviceMessages`: `Group.send` and `recv` of long arrays from GPU to GPU.
+"""`OfferedMessages`: `Group.send` and `recv` of long arrays from GPU to GPU.
 
 NCCL has no tags, and a message holds up all that follow it. It is safe only while both ranks wait for that message. So
 `send` offers its array over MPI, and a blocking `recv` accepts; any other receiver gets it through the host.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
 
 
-class DeviceMessages:
+class OfferedMessages:
     """The blocking messages of one group. Two ranks get a group of their own at their first accepted offer."""
 
     def __init__(self, comm: Communicator, paths: DevicePaths) -> None:
