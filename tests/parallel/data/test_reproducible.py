@@ -18,6 +18,7 @@ from hpctrain.models.build import build_nn
 from hpctrain.nn.loss import cross_entropy
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 
@@ -53,7 +54,7 @@ def naive_sum(gradients: list[np.ndarray]) -> np.ndarray:
 def test_sums_are_those_of_the_tree_bit_for_bit(nodes: Group, num_micro_batches: int, length: int, dtype: str) -> None:
     """Of numbers so different in size that every other order would show; twice, to see that nothing is left over."""
     random = np.random.default_rng(num_micro_batches)
-    sync = ReproducibleGradients(nodes, num_micro_batches)
+    sync = ReproducibleGradients(nodes, Route(nodes.comm), num_micro_batches)
     buffers = [sync.allocate(np.empty(0, dtype), length), sync.allocate(torch.empty(0, dtype=getattr(torch, dtype)), 7)]
     for num_passes in (num_micro_batches, num_micro_batches - num_micro_batches // 3):
         gradients = [
@@ -77,7 +78,7 @@ def test_sums_are_those_of_the_tree_bit_for_bit(nodes: Group, num_micro_batches:
 def test_half_precision_is_added_up_in_float32_and_rounded_once(group: Group) -> None:
     random = np.random.default_rng(0)
     gradients = [torch.from_numpy(random.normal(size=50)).bfloat16() for _ in range(6)]
-    sync = ReproducibleGradients(group, 6)
+    sync = ReproducibleGradients(group, Route(group.comm), 6)
     buffer = sync.allocate(torch.empty(0, dtype=torch.bfloat16), 50)
     for index in range(6)[block(6, group.size, group.rank)]:
         buffer += gradients[index]
@@ -91,7 +92,7 @@ def test_half_precision_is_added_up_in_float32_and_rounded_once(group: Group) ->
 def test_bytes_are_those_of_the_formula(group: Group, num_micro_batches: int) -> None:
     """(k+1) (p-1)/p n for k partial sums, and what the notes take."""
     length = 120  # which 1, 2, 3 and 4 divide
-    sync = ReproducibleGradients(group, num_micro_batches)
+    sync = ReproducibleGradients(group, Route(group.comm), num_micro_batches)
     sync.allocate(np.empty(0), length)
     for _ in range(sync.num_micro_batches):
         sync.end_pass(Passes())
