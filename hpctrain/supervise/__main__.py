@@ -63,12 +63,12 @@ def _parser() -> Parser:
     )
     parser.add_argument(
         "--launcher",
-        type=shlex.split,
+        default="",
         metavar="COMMAND",
         help="local, or mpirun or srun with their options (default: local; in a Slurm job of several nodes mpirun)",
     )
     parser.add_argument(
-        "--python", type=shlex.split, metavar="COMMAND", help="that of the ranks, as in a container (default: this one)"
+        "--python", default="", metavar="COMMAND", help="that of the ranks, as in a container (default: this one)"
     )
     parser.add_argument(
         "--standby",
@@ -80,7 +80,9 @@ def _parser() -> Parser:
 
 def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervisor:
     nodes = slurm_nodes()
-    launcher = given.launcher or [LOCAL if len(nodes) < 2 else "mpirun" if shutil.which("mpirun") else "srun"]
+    launcher = _command("--launcher", given.launcher) or [
+        LOCAL if len(nodes) < 2 else "mpirun" if shutil.which("mpirun") else "srun"
+    ]
     nodes = [] if launcher[0] == LOCAL else nodes
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)
@@ -88,7 +90,7 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     run_dir = named.value("run.dir")
     if run_dir and _continues(RunDir(Path(run_dir).expanduser()), is_told="run.resume" in named.given):
         settings.append("run.resume=auto")
-    python = given.python or [sys.executable]
+    python = _command("--python", given.python) or [sys.executable]
     if script:
         script.partial_job(settings)
         replace(script, arguments=()).check(has_this_python=not given.python)  # they are stored nowhere
@@ -117,6 +119,13 @@ def _check(given: argparse.Namespace, nodes: Sequence[str]) -> None:
             f"--spare-nodes {given.spare_nodes} needs mpirun or srun in a Slurm job of more nodes, but there are "
             f"{len(nodes)}"
         )
+
+
+def _command(option: str, text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise InputError(f"{option} cannot be read: {error}; write it as in a shell") from None
 
 
 def _continues(run_dir: RunDir, *, is_told: bool) -> bool:
