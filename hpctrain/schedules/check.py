@@ -13,6 +13,7 @@ from hpctrain.schedules.instructions import (
     Compute,
     Exchange,
     Forward,
+    Instruction,
     Receive,
     Reduce,
     Send,
@@ -112,6 +113,7 @@ def _check_messages(schedule: Schedule, stage: int) -> None:
     """
     to_use: list[Receive] = []
     to_send: list[Send] = []
+    instruction: Instruction
     for instruction in _with_single_messages(schedule, stage):
         if isinstance(instruction, Receive):
             if instruction in to_use:

@@ -16,7 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.memory_order import laid_out
+from hpctrain.arrays.library import device_arrays_of
+from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.device.transport import DeviceTransport, DeviceWork
 from hpctrain.comm.communicator import Communicator, Request, wait_for
 from hpctrain.errors import CommunicationError
@@ -72,7 +73,7 @@ class DeviceMessages:
         if array is not None and not isinstance(array, NoGradient):
             kind = Kind.of(array)
             own["length"], own["kind"] = len(array), kind.encode()
-            sends.append((laid_out(array, kind.order), peer))
+            sends.append((device_arrays_of(array).flat(transposed(array, kind.order), widen=False), peer))
         while self._queued and self._queued[0].test():
             self._queued.popleft().wait()  # frees its arrays
         wait_for([self._comm.isend(own.view(np.uint8), peer), self._comm.irecv(other.view(np.uint8), peer)])

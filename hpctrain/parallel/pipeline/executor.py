@@ -78,7 +78,7 @@ class Chunks(Protocol):
 
         Returns:
             The gradient with respect to the inputs, an array like them (0 if those are not real numbers); None for
-            chunk 0.
+            chunk 0. In a user's loop, a `NoGradient` if the loss does not depend on them.
         """
 
     def backward_input(self, forward_pass: Any, gradient: Any) -> Any:

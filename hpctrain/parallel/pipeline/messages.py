@@ -191,7 +191,7 @@ class StageMessages:
         def arrived() -> Any:
             wait()
             first = on_host(bits.reshape(-1)[:1]).tobytes() if isinstance(data, Gradient) else b""
-            return None if first and _NO_GRADIENT.startswith(first) else array
+            return None if len(first) > 1 and _NO_GRADIENT.startswith(first) else array
 
         return arrived
 

@@ -115,7 +115,9 @@ def assert_equals_one_process(group: Group, device: torch.device, kind: str, **s
         assert float(hpctrain.gradient_norm(loop.model)) == pytest.approx(float(alone.norm), rel=1e-10)
     x, _ = loop.batch(3)
     torch.testing.assert_close(hpctrain.predict(loop.model.eval(), x).cpu(), alone.model.eval()(x.cpu()))
-    assert bool(synchronizer_of(loop.model, "").plan.messages.on_device) == ("pipeline" in settings)
+    assert bool(synchronizer_of(loop.model, "").plan.messages.on_device) == (
+        "pipeline" in settings and group.may_transport(x)
+    )
     hpctrain.close(loop.model)
     torch.testing.assert_close(loop.model.state_dict(), alone.model.state_dict(), check_device=False)
 
@@ -139,6 +141,32 @@ def test_stages_equal_one_process(group: Group, device: torch.device, kind: str,
 @pytest.mark.parametrize(("kind", "axis"), [("vocabulary", "tensor"), rarely("norm", "tensor"), ("norm", "domain")])
 def test_split_layers_and_images_equal_one_process(group: Group, device: torch.device, kind: str, axis: str) -> None:
     assert_equals_one_process(group, device, kind, **{axis: group.size})
+
+
+@pytest.mark.many_cases
+@pytest.mark.parametrize(
+    ("kind", "axis"), [("detached", "pipeline"), ("borrowed", "pipeline"), ("tied", "pipeline"), ("norm", "domain")]
+)
+def test_axes_also_work_through_the_host(group: Group, device: torch.device, kind: str, axis: str) -> None:
+    staged = Group(group.comm.split(0, group.rank), device_path="staged")
+    assert_equals_one_process(staged, device, kind, **{axis: group.size})
+    staged.close()
+
+
+@pytest.mark.emulated
+def test_an_ordinary_loop_with_split_layers_never_waits(
+    group: Group, device: torch.device, emulator: ModuleType
+) -> None:
+    loop = Loop("norm", device).distribute(group, tensor=group.size)
+    x, y = loop.batch(0)
+    for _ in range(3):
+        with emulator.counted() as used:
+            loop.optimizer.zero_grad()
+            (loop.loss_fn(loop.model(x), y) + loop.model[2].weight.norm()).backward()
+            nn.utils.clip_grad_norm_(loop.model.parameters(), CLIP)
+            loop.optimizer.step()
+    hpctrain.close(loop.model)
+    assert used.waits == []
 
 
 @pytest.mark.slow
