@@ -1,6 +1,6 @@
 """Tests that need an NVIDIA GPU, each skipped with its reason where there is none. `make test-gpu` runs them.
 
-`make test-unit` runs them on the stand-in for CuPy, all but those of torch, of CUDA's driver and of CuPy itself.
+`make test-unit` runs them on the stand-in for CuPy and the emulator, all but those of CUDA's driver and of CuPy itself.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from libraries import LIBRARIES, ON_STAND_IN
 import hpctrain
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out, on the stand-in, what only a GPU can show."""
     if ON_STAND_IN:
-        left_out = [item for item in items if item.get_closest_marker("no_stand_in") or _is_of_torch(item)]
+        left_out = [item for item in items if item.get_closest_marker("no_stand_in")]
         items[:] = [item for item in items if item not in left_out]
         config.hook.pytest_deselected(items=left_out)
-
-
-def _is_of_torch(item: pytest.Item) -> bool:
-    return "[torch" in item.name or "torch_library" in getattr(item, "fixturenames", ())
+        for item in items:
+            launches = item.path.name == "test_gpu_ranks.py" or "torch_rank" in item.name
+            if launches and "cupy" not in item.name:
+                item.add_marker(pytest.mark.slow)  # each rank takes seconds to import torch
 
 
 @pytest.fixture(params=LIBRARIES)

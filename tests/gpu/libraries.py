@@ -41,10 +41,11 @@ class Torch:
 
     def slow_array(self, length: int) -> Any:
         """Ones that the GPU takes a while to come to."""
-        matrix = self.torch.full((2048, 2048), 1 / 2048, device="cuda")
+        side = 2 if ON_STAND_IN else 2048
+        matrix = self.torch.full((side, side), 1 / side, device="cuda")
         for _ in range(50):
             matrix = matrix @ matrix
-        return self.torch.ones(length, device="cuda") * (matrix.sum() / 2048).round()
+        return self.torch.ones(length, device="cuda") * (matrix.sum() / side).round()
 
     def synchronize(self) -> None:
         self.torch.cuda.synchronize()

@@ -1,4 +1,5 @@
 // Registers the device `cuda` with a CPU build of torch, and exports the functions that library.py calls.
+#include <ATen/Context.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <pthread.h>
 #include <torch/library.h>
@@ -93,7 +94,10 @@ int emulator_device_count() { return device_count(); }
 int emulator_get_device() { return current_device; }
 void emulator_set_device(int device) { current_device = device; }
 void emulator_create_context(int device) { create_context(device); }
-void emulator_pin(const char* data, size_t size) { pin(data, size); }
+void emulator_pin(const char* data, size_t size) {
+  at::globalContext().lazyInitDevice(kCUDA);  // until then torch takes nothing for pinned
+  pin(data, size);
+}
 void emulator_unpin(const char* data) { unpin(data); }
 void* emulator_host_address(const void* address) { return host_address(address); }
 void emulator_set_default_generator(GeneratorImpl* generator) {
