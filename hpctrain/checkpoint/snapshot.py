@@ -7,8 +7,10 @@ file, so a small model is in one file, `model.safetensors`, and a large one in `
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
+from types import EllipsisType
 from typing import Any
 
 import numpy as np
@@ -24,6 +26,8 @@ SHARE_BYTES = 16 * 2**20
 """Minimum size of the parts into which an array on several ranks is divided: an additional small file costs more than
 it saves.
 """
+_COPY_BYTES = 16 * 2**20  # at a time: values of a GPU pass through a temporary array
+_ALIGNMENT = 64
 
 
 @dataclass(frozen=True)
@@ -33,23 +37,40 @@ class CheckpointSnapshot:
     Attributes:
         files: by the name of each file, its tensors by their names there.
         weights: names of the arrays that must be finite, or the checkpoint is not published.
+        held: all arrays of this rank, with those that another one writes.
     """
 
     files: Mapping[str, Mapping[str, Held]]
     weights: frozenset[str]
+    held: Sequence[Held] = ()
 
     @property
     def num_bytes(self) -> int:
         """The size of the arrays."""
         return sum(num_bytes(values) for tensors in self.files.values() for _, values in tensors.values())
 
-    def detached(self) -> CheckpointSnapshot:
-        """A copy in host memory, `num_bytes` large, which stays the same when training goes on."""
-        files = {
-            file: {key: (shard, _copy(values)) for key, (shard, values) in tensors.items()}
-            for file, tensors in self.files.items()
-        }
-        return replace(self, files=files)
+    @property
+    def buffer_bytes(self) -> int:
+        """The size of a buffer for `detached`."""
+        return self.num_bytes + _ALIGNMENT * sum(map(len, self.files.values()))
+
+    def detached(self, buffer: np.ndarray | None = None) -> CheckpointSnapshot:
+        """A copy of its files in these bytes, or in new host memory, which stays the same when training goes on."""
+        free = np.empty(self.buffer_bytes, np.uint8) if buffer is None else buffer
+        files: dict[str, dict[str, Held]] = {file: {} for file in self.files}
+        for file, tensors in self.files.items():
+            for key, (shard, values) in tensors.items():
+                free = free[-free.ctypes.data % _ALIGNMENT :]
+                copy = free[: num_bytes(values)].view(values.dtype).reshape(values.shape)
+                for rows in row_pieces(values, _COPY_BYTES):
+                    copy[rows] = values[rows]
+                files[file][key], free = (shard, copy), free[copy.nbytes :]
+        return replace(self, files=files, held=())
+
+    def of_node(self, rank: int, node: Sequence[int]) -> list[Held]:
+        """What `rank` writes if the ranks of its `node` are to keep all that they hold."""
+        here = cache(lambda owners: tuple(other for other in node if other in owners))
+        return [*_own_share(((replace(shard, owners=here(shard.owners)), values) for shard, values in self.held), rank)]
 
 
 def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[str] = ()) -> CheckpointSnapshot:
@@ -59,6 +80,7 @@ def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[
     those of "model". A checkpoint may consist of several snapshots, but all arrays of a kind must be in one.
     """
     kinds: defaultdict[str, dict[str, Held]] = defaultdict(dict)
+    held = [*held]
     for shard, values in _own_share(held, comm.rank):
         kind, _, name = shard.name.partition("/")
         kinds[kind][name if shard.is_whole else f"{name}[{_box(shard)}]"] = shard, values
@@ -68,7 +90,7 @@ def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[
         writers = [rank for rank, written in enumerate(kinds_by_rank) if kind in written]
         number = f"-{writers.index(comm.rank) + 1:05d}-of-{len(writers):05d}" if len(writers) > 1 else ""
         files[f"{kind}{number}.safetensors"] = tensors
-    return CheckpointSnapshot(files, frozenset(weights))
+    return CheckpointSnapshot(files, frozenset(weights), held)
 
 
 @dataclass(frozen=True)
@@ -115,5 +137,9 @@ def _box(shard: Shard) -> str:
     return ", ".join(f"{cut.start}:{cut.stop}" for cut in shard.slices)
 
 
-def _copy(values: Values) -> np.ndarray:
-    return np.array(values[:] if values.shape else values[...], order="C")
+def row_pieces(values: Values, most_bytes: int) -> Sequence[slice | EllipsisType]:
+    """Indices that divide an array into pieces of this size, or of one row."""
+    if not values.shape:
+        return [...]
+    rows = max(1, most_bytes * values.shape[0] // max(1, num_bytes(values)))
+    return [slice(start, start + rows) for start in range(0, values.shape[0], rows)]

@@ -84,6 +84,7 @@ SETTINGS: Mapping[str, float] = {
     "comm.bucket_bytes": ANY,
     "checkpoint.every_steps": ANY,
     "checkpoint.every_minutes": inf,
+    "checkpoint.snapshot_seconds": inf,
     "checkpoint.keep": ANY,
 }
 """The largest value of each setting whose type has none; of a list or a table, that of each entry."""

@@ -113,6 +113,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.labelled"] = True
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
+    if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:
+        values["checkpoint.automatic"] = False
     return values
 
 

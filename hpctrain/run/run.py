@@ -22,6 +22,7 @@ import numpy as np
 
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.storage import Location
 from hpctrain.collectives.group import Group
@@ -140,7 +141,7 @@ class Run:
         run = cls()
         run._is_script = False
         run._join(world, settings)
-        run._use(RunDir(Path(settings.run.dir)), None)
+        run._use(RunDir(Path(settings.run.dir)))
         return run
 
     def _join(self, world: World, settings: RunSettings) -> None:
@@ -148,10 +149,21 @@ class Run:
         self._trace = Trace() if settings.run.trace else None
         self.timer = StepTimer(world.group.traffic, self._trace)
 
-    def _use(self, run_dir: RunDir, checkpoint: Checkpoint | None) -> None:
-        self.run_dir, self.checkpoint = run_dir, checkpoint
-        self.saver = CheckpointSaver(self.settings.checkpoint, run_dir.storage, self.world.comm)
-        self.tracked = TrackedState(self.world, checkpoint, self.note)
+    def _use(self, run_dir: RunDir) -> None:
+        world, self.run_dir = self.world, run_dir
+        on_node = world.topology.local_size(world.rank)
+        self.saver = CheckpointSaver(
+            self.settings.checkpoint, run_dir.storage, world.comm, on_node, self._on_published, self.note
+        )
+        self.tracked = TrackedState(world, None, self.note)
+
+    def _find_checkpoint(self) -> Checkpoint | None:
+        world, resume, memory = self.world, self.settings.run.resume, None
+        if (files := supervision()) and (folder := files.snapshots()):
+            memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]))
+        checkpoint, notes = self.saver.find(resume, lambda: find_checkpoint(resume, self.run_dir, world.comm), memory)
+        self._notes += notes
+        return checkpoint
 
     def __enter__(self) -> Self:
         try:
@@ -162,9 +174,10 @@ class Run:
             self.startup.end("import")
             run_dir = self.session.open(self.settings, self._until_the_end)
             self.startup.end("run_dir")
-            checkpoint, notes = find_checkpoint(self.settings.run.resume, run_dir, self.world.comm)
-            self._notes += notes
-            self._use(run_dir, checkpoint)
+            self._use(run_dir)
+            self._until_the_end.callback(self.saver.close)
+            checkpoint = self.checkpoint = self._find_checkpoint()
+            self.tracked = TrackedState(self.world, checkpoint, self.note)
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
                 self.supervised = SupervisedRun(files, self.settings, run_dir, state, self.world.rank)
@@ -439,7 +452,9 @@ class Run:
         if self.info:
             return
         notes = (*self.session.world.notes, *info.notes, *self._notes)
-        info = self.info = replace(info, device=info.device + self._device_path, notes=notes)
+        info = self.info = replace(
+            info, device=info.device + self._device_path, notes=notes, checkpoints=self.saver.description()
+        )
         if self.world.rank == 0:
             write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
@@ -454,21 +469,39 @@ class Run:
         for reporter in self.reporters:
             event(reporter)
 
-    def write_checkpoint(self, state: Mapping[str, Any], *more: Snapshots, with_generators: bool = False) -> Location:
-        """Write one of the current step, with this `state`, the tracked objects and `more` arrays. All ranks."""
-        entry, tracked = self.tracked.collect(with_generators=with_generators)
+    def agree_on_saves(self) -> None:
+        """After a vote for it: see `CheckpointSaver`. All ranks."""
+        self.saver.agree(self.wants_checkpoint)
+        self.timer.restart()
+
+    def write_checkpoint(self, state: Mapping[str, Any], *more: Snapshots, is_periodic: bool = False) -> None:
+        """Write one of the current step, with this `state`, the tracked objects and `more` arrays. All ranks.
+
+        One that `is_periodic` may be completed in the background.
+        """
+        save = self.saver.save_periodic if is_periodic else self.saver.save
+        save(self.num_steps, *self._collect(state, more))
+        self.wants_checkpoint = False
+        self.timer.restart()  # time of the checkpoint does not belong to the next step
+
+    def write_snapshot(self, state: Mapping[str, Any], *more: Snapshots) -> None:
+        """The same in the memory of the nodes, when one is due. All ranks."""
+        if self.saver.save_snapshot(self.num_steps, lambda: self._collect(state, more)) and self.supervised:
+            self.supervised.saved(self.num_steps)
+        self.timer.restart()
+
+    def _on_published(self, step: int, location: Location) -> None:
+        self.report(lambda reporter: reporter.on_checkpoint(step, location))
+
+    def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
+        entry, tracked = self.tracked.collect(with_generators=self._is_script)
 
         def snapshots() -> Snapshots:
             for source in (tracked, *more):
                 yield from source
 
         state = {**state, **self.supervised.state()} if self.supervised else state
-        with_tracked = {**state, "tracked": entry} if entry["objects"] else state
-        location = self.saver.save(self.num_steps, with_tracked, snapshots())
-        self.wants_checkpoint = False
-        self.report(lambda reporter: reporter.on_checkpoint(self.num_steps, location))
-        self.timer.restart()  # time of the checkpoint does not belong to the next step
-        return location
+        return {**state, "tracked": entry} if entry["objects"] else state, snapshots()
 
     def note_stop(self) -> None:
         """Say which ranks were asked to stop. All ranks."""
@@ -482,6 +515,7 @@ class Run:
         """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
         group, info = self.world, self.info
         assert info, "begin comes first"
+        self.saver.end()
         gpu_peaks = group.comm.gather_objects(self._gpu.peak_bytes() if self._gpu else 0)
         summary = {
             "status": status,

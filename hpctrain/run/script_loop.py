@@ -49,7 +49,7 @@ class ScriptLoop:
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = self.is_filler_handled = False
         self._is_at_limit = self._is_stopping = self._is_due = self._has_stepped = self._has_warned = False
-        self._is_saved = True  # whether the newest checkpoint has all steps and epochs
+        self._is_saved = not run.saver.is_from_snapshot  # whether the newest checkpoint has all steps and epochs
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
         self._served: list[LoaderPass] = []  # those of the batches that the loop works on
@@ -165,8 +165,10 @@ class ScriptLoop:
         self._is_saved = False
         self._vote({}, 0)
         self._keep_best(can_save=True)
-        if is_last or self.is_over or self._is_due or self._is_stopping:
+        if is_last or self.is_over or self._is_stopping:
             self._save()
+        else:
+            self._save_what_is_due()
         if self._is_stopping and not (is_last or self.is_over):
             self._exit_preempted()
 
@@ -294,8 +296,7 @@ class ScriptLoop:
             self._save()
         run.report(lambda reporter: reporter.on_step(record))
         if position.can_continue and not can_wait:
-            if self._is_due:
-                self._save()
+            self._save_what_is_due()
             if self._is_stopping and not self.is_over and run.num_steps != self._total_steps:
                 self._exit_preempted()
 
@@ -316,6 +317,7 @@ class ScriptLoop:
         self._has_all_models = all(any(one is known for known in tracked) for one in trained)
         if not self._has_all_models:
             self.run.note("the run cannot be continued, because its model is not passed to run.track()")
+            self.run.saver.only_as_told()
         if passes and passes[0].length:
             self._steps_per_epoch = ceil(passes[0].length / max(passes[0].since_step[0], 1))
         self.run.begin(self.info())
@@ -324,7 +326,7 @@ class ScriptLoop:
         """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
         run, names = self.run, sorted(values)
         checksum = crc32(" ".join(names).encode())
-        votes = [bool(run.stop_request), run.wants_checkpoint or run.saver.is_due_by_time(), run.wants_end]
+        votes = [bool(run.stop_request), run.saver.votes(run.wants_checkpoint), run.wants_end]
         numbers = np.zeros(5 + MOST_VALUES)  # the same length whatever a rank passes
         numbers[: 5 + len(names)] = (
             *votes,
@@ -339,7 +341,8 @@ class ScriptLoop:
                 "names on all ranks, or use run.log() for what only rank 0 has"
             )
         self._is_stopping = self._is_stopping or bool(stops)
-        self._is_due = self._is_due or bool(saves)
+        if saves:
+            run.agree_on_saves()
         self.is_over = self.is_over or bool(ends)
         means = dict(zip(names, sums, strict=False))
         return {name: means[name] / total if total else nan for name in values}
@@ -395,12 +398,23 @@ class ScriptLoop:
             self._save()
             best.mark(run.num_steps, float(own[0]))
 
-    def _save(self) -> None:
+    def _save_what_is_due(self) -> None:
+        run = self.run
+        if self._is_due or run.saver.is_due:
+            self._save(is_periodic=True)
+        if run.saver.is_snapshot_due(run.num_steps) and not self.is_over:
+            run.write_snapshot(self._state())
+
+    def _save(self, *, is_periodic: bool = False) -> None:
         if not self._is_saved:
-            strategy = next((one.strategy for one in self._synchronizers()), "")
-            state = {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
-            self.run.write_checkpoint(state, with_generators=True)
+            self.run.write_checkpoint(self._state(), is_periodic=is_periodic)
+        elif not is_periodic:
+            self.run.saver.wait()
         self._is_saved, self._is_due = True, False
+
+    def _state(self) -> dict[str, Any]:
+        strategy = next((one.strategy for one in self._synchronizers()), "")
+        return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
     def _exit_preempted(self) -> NoReturn:
         self.run.note_stop()
@@ -409,7 +423,7 @@ class ScriptLoop:
 
     def finish(self) -> None:
         """The script has come to its end."""
-        if self._has_stepped:
+        if self._has_stepped or self.run.saver.is_from_snapshot:
             self._save()
         self._keep_best(can_save=True)
         if (best := self.run.best) and not best.summary():

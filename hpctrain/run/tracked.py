@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import take_snapshot
 from hpctrain.collectives.group import Group
@@ -117,6 +118,8 @@ class TrackedState:
             present = None if model else loaded.get()
             saved = self._read(checkpoint, name, self._world.rank if self._size_before == self._world.size else 0)
             loaded.set(on_present_devices(saved, present))
+        except UnreadableSnapshotError:
+            raise
         except Exception as error:
             cause = f"{error}" if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
             raise ModelError(

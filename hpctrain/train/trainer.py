@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -151,7 +151,7 @@ class Trainer:
         self._plateaus.load(state)
         if self.best:
             self.best.load(step)
-        if is_newest:
+        if is_newest and not self.run.saver.is_from_snapshot:
             self.run.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
             sums = {name: float(epoch[name]) for name in self.engine.metrics}
@@ -176,7 +176,7 @@ class Trainer:
         and StoreUnavailableError if they were not available for a single step.
         """
         first_step = self.step
-        if 0 < self.step != self.run.saver.saved_step:
+        if 0 < self.step != self.run.saver.saved_step and not self.run.saver.is_from_snapshot:
             self._save()  # so that a resumed run continues from here, even if this one fails soon
         was_ended = self._is_ended
         if self.best and self.step < self.total_steps and not was_ended:
@@ -193,7 +193,7 @@ class Trainer:
                 self.timer.restart()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
         stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
-        if (self.run.saver.saved_step != self.step or self._is_ended != was_ended) and not self.read_error:
+        if (not self._is_saved() or self._is_ended != was_ended) and not self.read_error:
             self._save()  # before an evaluation, which may be long
         with self._evaluated_weights():
             if not stopped and not self._evaluate(self.plan.axes["data"]):
@@ -285,7 +285,7 @@ class Trainer:
     def _save_and_stop(self) -> None:
         if self._agree_on_end():
             return
-        if 0 < self.step != self.run.saver.saved_step:
+        if self.step and not self._is_saved():
             self._save()  # first, because the job may be killed soon after a signal
         self._note_stop()
 
@@ -295,7 +295,7 @@ class Trainer:
         self.synchronizer.measures_norm = is_logged
         mine = Votes(
             stop=bool(run.stop_request) or run.wants_end or self._unread is not None,
-            save=run.wants_checkpoint or run.saver.is_due_by_time(),
+            save=run.saver.votes(run.wants_checkpoint),
         )
         if class_weights := getattr(self.engine, "class_weights", None):
             with self.timer.section("compute"):
@@ -314,7 +314,6 @@ class Trainer:
         late = late_sums(self.plan, self.engine.metrics) if together else MetricSums.zero(self.engine.metrics)
         self._epoch_sums += agreed.sums + late if agreed.is_finite else late
         stops = together and self._votes.stop
-        saves = together and (self._votes.save or self.run.saver.is_due_by_steps(self.step))
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         record = self._record(batch, agreed.sums + late, rate, seconds, norm)
         self.run.report(lambda reporter: reporter.keep_step(record))
@@ -327,8 +326,8 @@ class Trainer:
         if stops:
             self._save_and_stop()
         self.run.report(lambda reporter: reporter.on_step(record))
-        if saves and not stops:
-            self._save()
+        if together and not stops:
+            self._save_what_is_due()
         return stops
 
     def _meet(self, votes: Votes) -> bool:
@@ -336,7 +335,7 @@ class Trainer:
         if self._meeting == self.step - 1:
             self._meeting = None  # the meeting is over
         is_last, saves = self.step == self.total_steps, self.run.saver.is_due_by_steps(self.step)
-        is_due = votes or self.plan.execution_mode.has_met or is_last or saves
+        is_due = votes or self.plan.execution_mode.has_met or is_last or saves or self.run.saver.is_due
         is_due = is_due or (self._all_evaluate and self._evaluation_is_due())
         if self._meeting is None and is_due:
             self._meeting, self._votes = meet(self.plan, self.step, votes)
@@ -446,7 +445,7 @@ class Trainer:
             self.early_stop = self._plateaus.early_stop()
         value = figures[best.metric.name] if best else 0.0
         is_best = best is not None and best.is_better(value)
-        if (is_best or self.early_stop) and run.saver.saved_step != self.step:
+        if (is_best or self.early_stop) and not self._is_saved():
             self._save()
         if best and is_best:
             best.mark(self.step, value, is_extra=not is_due)
@@ -491,16 +490,31 @@ class Trainer:
         self.run.report(lambda reporter: reporter.on_evaluate(record))
         return True
 
-    def _save(self) -> None:
+    def _save_what_is_due(self) -> None:
+        run, saver = self.run, self.run.saver
+        if self._votes.save:
+            with _advising():
+                run.agree_on_saves()
+        if saver.is_due or saver.is_due_by_steps(self.step):
+            self._save(is_periodic=True)
+        if saver.is_snapshot_due(self.step) and self.step < self.total_steps:
+            run.write_snapshot(self._state(), self._snapshots())
+
+    def _is_saved(self) -> bool:
+        """Whether this step has a checkpoint, after the wait for one in the background. All ranks."""
+        with _advising():
+            self.run.saver.wait()
+        return self.run.saver.saved_step == self.step
+
+    def _save(self, *, is_periodic: bool = False) -> None:
+        with _advising():
+            self.run.write_checkpoint(self._state(), self._snapshots(), is_periodic=is_periodic)
+
+    def _state(self) -> dict[str, Any]:
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self._plateaus.state()}
-        state |= {"is_ended": True} if self._is_ended else {}
-        try:
-            self.run.write_checkpoint(state, self._snapshots())
-        except NonFiniteLossError as error:
-            error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
-            raise
+        return {**state, "is_ended": True} if self._is_ended else state
 
     def _snapshots(self) -> Snapshots:
         if self.model_state:
@@ -508,6 +522,16 @@ class Trainer:
         if self.average:
             comm = self.plan.world.comm
             yield take_snapshot(comm, shards(comm, self.average.segments()))
+
+
+@contextmanager
+def _advising() -> Iterator[None]:
+    """Context of a save, which may find weights that are not finite."""
+    try:
+        yield
+    except NonFiniteLossError as error:
+        error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
+        raise
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

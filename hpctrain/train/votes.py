@@ -23,7 +23,7 @@ class Votes:
 
     Attributes:
         stop: training was asked to stop.
-        save: a checkpoint is due by the clock of a rank.
+        save: a save is due, or one in the background can go on.
     """
 
     stop: bool = False

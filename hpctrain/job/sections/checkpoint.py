@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
-from hpctrain.job.sections.section import Section
+from hpctrain.job.sections.section import Section, Words
 
 
 class Checkpoint(Section):
@@ -14,8 +14,31 @@ class Checkpoint(Section):
 
     every_steps: int = Field(0, ge=0, description="steps between checkpoints; 0: not by steps")
     every_minutes: float = Field(0.0, ge=0.0, description="minutes between checkpoints; 0: not by time")
+    automatic: bool = Field(
+        True, description="unless every_steps or every_minutes is given: every 1 to 30 minutes, by the cost of a save"
+    )
+    background: Annotated[Literal["auto"] | bool, Words('"auto", true or false')] = Field(
+        "auto", description="write periodic checkpoints while training goes on; auto: only the automatic ones"
+    )
+    snapshot_seconds: Annotated[
+        Literal["auto"] | Annotated[float, Field(ge=0.0)], Words('"auto", or a number, at least 0')
+    ] = Field("auto", description="under a supervisor, between snapshots in node memory; auto: by their cost; 0: none")
     keep: int = Field(3, ge=1, description="number of newest checkpoints to keep")
     keep_best: str = Field("", description='also keep the checkpoint with the best value of this metric, e.g. "loss"')
     best_mode: Literal["auto", "min", "max"] = Field(
         "auto", description="keep_best: whether less or more is better; auto: by the name of the metric"
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _zero_means_none(cls, table: Any) -> Any:
+        """job.json lists all settings, so only `automatic` can tell a 0 that was given from the default."""
+        if not isinstance(table, dict):
+            return table
+        given = [table[key] for key in ("every_steps", "every_minutes") if key in table]
+        return {"automatic": False, **table} if given and not any(given) else table
+
+    @property
+    def has_automatic_interval(self) -> bool:
+        """Whether the cost of a save decides when the next is due."""
+        return self.automatic and not (self.every_steps or self.every_minutes)

@@ -119,6 +119,8 @@ def header(info: RunInfo) -> Rows:
     yield "batch" if batch else "length", "; ".join(filter(None, (batch, length)))
     if info.first_step:
         yield "continues", f"after step {info.first_step:,}"
+    if info.checkpoints:
+        yield "saves", info.checkpoints
     yield "writes to", f"{info.run_dir}  (metrics, logs, checkpoints, summary)"
     yield "start-up", formatting.duration(info.startup_seconds) + _largest(info.startup_breakdown_seconds)
 

@@ -38,6 +38,7 @@ class RunInfo:
     schedule: str = ""  # e.g. "1f1b, 8 micro-batches"; "" without a pipeline
     ranks_per_replica: int = 1
     how_to_continue: str = ""  # of a script
+    checkpoints: str = ""  # e.g. "every 100 steps, in the background"
 
 
 @dataclass(frozen=True)

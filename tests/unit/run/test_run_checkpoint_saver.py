@@ -26,7 +26,7 @@ def test_by_steps(every: int, due: list[int]) -> None:
 
 def test_by_time_on_rank_0_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "monotonic", lambda: 1000.0)
-    first, second, never = saver(0, every_minutes=0.5), saver(1, every_minutes=0.5), saver(0)
+    first, second, never = saver(0, every_minutes=0.5), saver(1, every_minutes=0.5), saver(0, every_steps=0)
     due = []
     for seconds in (29.9, 30.0, 1e6):
         monkeypatch.setattr(time, "monotonic", lambda now=1000.0 + seconds: now)

@@ -1,0 +1,263 @@
+"""Snapshots in the memory of each node, from which a supervisor's next launch continues.
+
+    slot-0.rank-0003.bytes   the arrays of a rank, one after the other; ranks of a node divide those that they share
+    slot-0.rank-0003.json    its index: format, identity, ranks of the node, state, and each array's place and checksum
+    unusable                 why these ranks cannot continue from snapshots
+
+The two slots take turns. A rank removes its index before it overwrites a slot, and does not touch the other slot until
+all ranks have completed this one. Files are written, not mapped: a full /dev/shm is an error, not a SIGBUS.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import shutil
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
+from math import isnan
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+
+from hpctrain.checkpoint.background import spare_bytes
+from hpctrain.checkpoint.reader import Checkpoint, StoredArray
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, row_pieces
+from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes, read_box
+from hpctrain.comm.communicator import Communicator
+from hpctrain.errors import CheckpointError
+from hpctrain.formatting import size
+from hpctrain.layout.shards import Slices, moved, overlap, whole
+
+FORMAT = 1
+_SLOTS = (0, 1)
+_UNUSABLE = "unusable"
+
+Index = dict[str, Any]
+
+
+class UnreadableSnapshotError(CheckpointError):
+    """It is no fault of the input: the next launch continues from the storage."""
+
+
+class NodeSnapshots:
+    """The two slots. All ranks call each method.
+
+    Attributes:
+        has_grown: whether the last snapshot of this rank has taken new memory, which is slow.
+    """
+
+    def __init__(self, folder: Path, comm: Communicator, node: Sequence[int]) -> None:
+        """`folder`: on this rank's node, whose ranks are `node`."""
+        self._folder, self._comm, self._node = folder, comm, [*node]
+        self._launch = comm.gather_objects(secrets.token_hex(8))[0]  # two launches may save one step differently
+        self._slot = self._count = 0
+        self.has_grown = False
+
+    def _file(self, slot: int, rank: int) -> Path:
+        return self._folder / f"slot-{slot}.rank-{rank:04d}.bytes"
+
+    def _first(self, problem: str) -> str:
+        return next(filter(None, self._comm.gather_objects(problem)), "")
+
+    def save(self, step: int, state: Mapping[str, Any], snapshots: Iterable[CheckpointSnapshot]) -> str:
+        """Returns why it was skipped, the same on all ranks; then the previous one stays."""
+        self._count += 1
+        slot = _SlotWriter(self._file(self._slot, self._comm.rank), len(self._node))
+        for snapshot in snapshots:  # to the end also after a problem, because they communicate
+            slot.append(snapshot.of_node(self._comm.rank, self._node), snapshot.weights)
+            del snapshot  # before the next one is made
+        identity = [step, self._count, self._launch, self._comm.size]
+        state = self._comm.gather_objects({} if self._comm.rank else state)[0]
+        slot.complete({"format": FORMAT, "identity": identity, "node": self._node, "state": state})
+        self.has_grown = slot.has_grown
+        if problem := self._first(slot.problem):
+            slot.remove()
+        else:
+            self._slot = 1 - self._slot
+        return problem
+
+    def newest(self, after: int, on_unreadable: Callable[[str], None]) -> tuple[NodeSnapshot | None, str]:
+        """The newest of a step beyond `after` that is complete on all nodes; else why there is none, if there was one.
+
+        `on_unreadable` is called with the cause if a rank later asks for values that it cannot get.
+        """
+        comm, found, problem = self._comm, set(), ""
+        for slot in _SLOTS if comm.rank == self._node[0] else ():
+            indexes = map(_read_index, self._folder.glob(f"slot-{slot}.*.bytes"))
+            found |= {(*index["identity"], slot) for index in indexes if index and index["identity"][0] > after}
+        for *identity, slot in sorted(set().union(*comm.gather_objects(found)), reverse=True):
+            files = {file: _read_index(file) for file in (self._file(slot, rank) for rank in self._node)}
+            if why := self._first(self._problem(files, identity, self._file(slot, comm.rank))):
+                problem = problem or f"the snapshot of step {identity[0]} is not used: {why}"
+                continue
+            self._slot = 1 - slot
+            return NodeSnapshot(files, self._all_arrays(files[self._file(slot, comm.rank)]), on_unreadable), ""
+        return None, problem
+
+    def _problem(self, files: Mapping[Path, Index], identity: list[Any], own: Path) -> str:
+        if identity[-1] != self._comm.size:
+            return f"it is of {identity[-1]} ranks"
+        if any((index.get("identity"), index.get("node")) != (identity, self._node) for index in files.values()):
+            return f"the node of rank {self._comm.rank} lacks its part"
+        return "" if _is_intact(own, files[own]) else f"the part of rank {self._comm.rank} is damaged"
+
+    def _all_arrays(self, index: Index) -> dict[str, StoredArray]:
+        """Those of all nodes. Of ranks with the same ones, only the first sends them."""
+        own = {part["name"]: (part["dtype"], tuple(part["shape"])) for part in index["parts"]}
+        digests = self._comm.gather_objects(blake2b(repr(own).encode(), digest_size=16).digest())
+        is_first = digests.index(digests[self._comm.rank]) == self._comm.rank
+        gathered = self._comm.gather_objects(own if is_first else {})
+        return {name: StoredArray(*kind) for arrays in gathered for name, kind in arrays.items()}
+
+    def why_unusable(self) -> str:
+        """Why an earlier launch could not continue from a snapshot; empty if none has failed."""
+        why = ""
+        with suppress(OSError):
+            why = (self._folder / _UNUSABLE).read_text(encoding="utf-8") or "one could not be read"
+        return self._first(why)
+
+    def remove(self) -> None:
+        """Free both slots."""
+        for file in self._folder.glob("slot-*") if self._comm.rank == self._node[0] else ():
+            file.unlink(missing_ok=True)
+        self._comm.idle_barrier()
+
+
+class _SlotWriter:
+    """Overwrites the files of one rank. After a `problem` it does nothing."""
+
+    def __init__(self, file: Path, ranks_on_node: int) -> None:
+        self._file, self._ranks_on_node = file, ranks_on_node
+        self._parts: list[dict[str, Any]] = []
+        self._length = 0
+        self.problem, self.has_grown = "", False
+        with self._noting_problem():
+            for folder in reversed(file.parents):
+                folder.mkdir(0o700, exist_ok=True)
+            file.with_suffix(".json").unlink(missing_ok=True)
+            file.touch(0o600)
+
+    @contextmanager
+    def _noting_problem(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self.problem = f"{self._file.parent}: {error.strerror}"
+
+    def append(self, held: Sequence[Held], weights: frozenset[str]) -> None:
+        if self.problem:
+            return
+        with self._noting_problem(), self._file.open("r+b") as file:
+            self._check_room(self._length + sum(num_bytes(values) for _, values in held) - file.seek(0, os.SEEK_END))
+            file.seek(self._length)
+            for shard, values in held:
+                part = {"name": shard.name, "dtype": values.dtype.name, "shape": [*map(int, shard.global_shape)]}
+                box = [(int(cut.start), int(cut.stop)) for cut in shard.slices]
+                position, pieces, extremes = file.tell(), [], 0.0
+                for rows in row_pieces(values, PIECE_BYTES):
+                    piece = np.ascontiguousarray(values[rows], values.dtype.name).reshape(-1)
+                    pieces.append((piece.nbytes, _checksum(piece.view(np.uint8))))
+                    file.write(piece.view(np.uint8).data)
+                    if shard.name in weights and piece.size:
+                        extremes += float(piece.min().real) + float(piece.max().real)
+                if isnan(extremes):  # as for checkpoints, infinities of one sign may be a mask
+                    self.problem = f"the weights {shard.name.partition('model/')[2]} are not finite"
+                    return
+                self._parts.append({**part, "box": box, "position": position, "pieces": pieces})
+            self._length = file.tell()
+
+    def _check_room(self, needed: int) -> None:
+        if needed <= 0:
+            return
+        self.has_grown = self.has_grown or needed > PIECE_BYTES
+        # MPI and the workers of loaders map files there, and would die if it were full.
+        in_folder = shutil.disk_usage(self._file.parent).free / self._ranks_on_node / 2
+        if needed > (spare := min(in_folder, spare_bytes(self._ranks_on_node))):
+            where = "this file system" if spare == in_folder else "the memory of the node"
+            raise OSError(errno.ENOSPC, f"a rank needs {size(needed)} more, and {where} can spare it {size(spare)}")
+
+    def complete(self, index: Index) -> None:
+        if not self.problem:
+            text = json.dumps({**index, "parts": self._parts}).encode()
+            with self._noting_problem():
+                self._file.with_suffix(".json").write_bytes(b"[%10d,%s]" % (crc32(text), text))
+
+    def remove(self) -> None:
+        for file in (self._file.with_suffix(".json"), self._file):
+            with suppress(OSError):
+                file.unlink()
+
+
+class NodeSnapshot(Checkpoint):
+    """It lists the arrays of all nodes, and reads those of this one, until its slot is written again."""
+
+    def __init__(
+        self, files: Mapping[Path, Index], arrays: dict[str, StoredArray], on_unreadable: Callable[[str], None]
+    ) -> None:
+        """`files`: those of the ranks of this node."""
+        first, index = next(iter(files.items()))
+        self.path, self.step, self.state, self.arrays = first.parent, index["identity"][0], index["state"], arrays
+        self._on_unreadable = on_unreadable
+        self._boxes: defaultdict[str, list[tuple[Slices, Path, int]]] = defaultdict(list)
+        for file, index in files.items():
+            for part in index["parts"]:
+                self._boxes[part["name"]].append((tuple(slice(*cut) for cut in part["box"]), file, part["position"]))
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        """See `Checkpoint.read`."""
+        wanted = whole(self.arrays[name].shape) if slices is None else slices
+        result = np.empty(_shape(wanted), self.arrays[name].dtype)
+        is_read = np.zeros(result.shape, bool)  # boxes may overlap
+        why = f"a rank needs values of {name} that only another node has"
+        try:
+            for box, path, position in self._boxes[name]:
+                if (common := overlap(wanted, box)) is not None:
+                    place = moved(common, wanted) or ...
+                    with path.open("rb") as file:
+                        read_box(file, position, _shape(box), moved(common, box), result[place])
+                    is_read[place] = True
+            if is_read.all():
+                return result
+        except OSError as error:
+            why = f"{name} could not be read from {self.path}: {error.strerror}"
+        with suppress(OSError):
+            Path(self.path, _UNUSABLE).write_text(why, encoding="utf-8")
+        self._on_unreadable(cause := f"the snapshot of step {self.step} cannot be used: {why}")
+        raise UnreadableSnapshotError(cause)
+
+
+def _shape(box: Slices) -> tuple[int, ...]:
+    return tuple(cut.stop - cut.start for cut in box)
+
+
+def _read_index(file: Path) -> Index:
+    """Empty if it is missing, torn, or of another format."""
+    with suppress(OSError, ValueError):
+        content = file.with_suffix(".json").read_bytes()
+        checksum, _, text = content[1:-1].partition(b",")
+        if int(checksum) == crc32(text) and (index := dict(json.loads(text)))["format"] == FORMAT:
+            return index
+    return {}
+
+
+def _is_intact(path: Path, index: Index) -> bool:
+    with suppress(OSError), path.open("rb") as file:
+        return all(
+            len(content := file.read(length)) == length and _checksum(np.frombuffer(content, np.uint8)) == checksum
+            for part in index["parts"]
+            for length, checksum in part["pieces"]
+        )
+    return False
+
+
+def _checksum(content: np.ndarray) -> int:
+    """The sum of its words, which is as fast as memory."""
+    end = len(content) // 8 * 8
+    return int(content[:end].view(np.uint64).sum()) ^ int.from_bytes(content[end:].tobytes())
