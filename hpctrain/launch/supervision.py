@@ -4,6 +4,7 @@ orders.json     the supervisor: which launch may run, which runs it continues, a
 runs-N.json     rank 0 of launch N: the runs that it has opened; a script may have several
 progress-N      rank 0 of launch N, after each step: the steps that its last run has made and saved
 failure-N.json  the first process of launch N that knows of a failure
+marker          rank 0: a link to the file that marks its run directory as supervised
 """
 
 from __future__ import annotations
@@ -55,12 +56,14 @@ class Orders:
         began: the start of the supervisor, in seconds since 1970.
         runs: the fields of each `OpenedRun` of earlier launches.
         restarts: the fields of each `Restart`, with the place in `runs` of the run that it interrupted.
+        imports: those of `OpenedRun`, for the standby launch.
     """
 
     launch: int = 0
     began: float = 0.0
     runs: list[dict[str, Any]] = field(default_factory=list)
     restarts: list[tuple[int, dict[str, Any]]] = field(default_factory=list)
+    imports: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -97,6 +100,24 @@ class Supervision:
     def snapshots(self) -> Path | None:
         """The folder for snapshots of the next run that this process opens, on this node."""
         return Path(self.memory, socket.gethostname(), f"run-{len(self.runs) + 1}") if self.memory else None
+
+    def remove_files(self) -> None:
+        """When the launch is over."""
+        for path in (self.progress_file, self.runs_file, self.failure_file):
+            with suppress(OSError):
+                path.unlink()
+
+    def mark(self, marker: Path | None) -> None:
+        """Create the file that tells `watch` that a failure is not the end of a run; remove that of an earlier run."""
+        link = self.folder / "marker"
+        with suppress(OSError):
+            if (earlier := link.readlink()) != marker:
+                earlier.unlink(missing_ok=True)
+            link.unlink()
+        if marker:
+            with suppress(OSError):
+                link.symlink_to(marker)
+                marker.touch()
 
     def read_orders(self) -> Orders:
         """The newest."""

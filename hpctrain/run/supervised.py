@@ -41,7 +41,9 @@ class SupervisedRun(Reporter):
         if place:
             supervision.failure_file.unlink(missing_ok=True)  # the script has caught it
         orders = supervision.read_orders()
-        self._history = RestartHistory.read(run_dir) or RestartHistory(time.time() if place else orders.began)
+        supervision.mark(run_dir.supervised.absolute() if supervision.memory else None)
+        first_start = RestartHistory(time.time() if place else orders.began, first_step=self._saved)
+        self._history = RestartHistory.read(run_dir) or first_start
         self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted == place)
         self._history.continue_from(self._saved)
         self._history.write(run_dir)

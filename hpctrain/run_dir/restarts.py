@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from hpctrain import formatting
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.whole_file import read_json_object, write_json
 
@@ -33,10 +34,11 @@ class Restart:
 
 @dataclass
 class RestartHistory:
-    """The content of the file. `began`: the first supervised start, in seconds since 1970."""
+    """The content of the file. `began`: the first supervised start, in seconds since 1970, after `first_step`."""
 
     began: float
     restarts: list[Restart] = field(default_factory=list)
+    first_step: int = 0
 
     @classmethod
     def read(cls, run_dir: RunDir) -> RestartHistory | None:
@@ -53,7 +55,8 @@ class RestartHistory:
                 )
                 for entry in content["restarts"]
             ]
-            return cls(float(content["began"]), restarts) if content["format"] == FORMAT else None
+            history = cls(float(content["began"]), restarts, int(content["first_step"]))
+            return history if content["format"] == FORMAT else None
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
 
@@ -79,3 +82,13 @@ class RestartHistory:
     def write(self, run_dir: RunDir) -> None:
         """Raises HpctrainError if it cannot be written."""
         write_json(run_dir.restarts, {"format": FORMAT, **asdict(self)})
+
+
+def describe_restarts(summary: Mapping[str, Any]) -> str:
+    """E.g. "2 restarts, 17 lost steps, goodput 93%", from these entries of a summary; empty without them."""
+    parts = []
+    if summary.get("restarts"):
+        parts = [formatting.count(summary["restarts"], "restart"), formatting.count(summary["lost_steps"], "lost step")]
+    if summary.get("goodput") is not None:
+        parts.append(f"goodput {formatting.percent(summary['goodput'], 0)}")
+    return ", ".join(parts)

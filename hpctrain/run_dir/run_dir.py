@@ -18,6 +18,7 @@
       logs/rank-0000.flight   the last calls of a rank
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
+      .supervised       while a supervisor would start the run again
       .lock             held by the job that writes here: see `launch/directory_lock.py`
 
 Other modules get these paths from `RunDir`.
@@ -127,6 +128,11 @@ class RunDir:
     def restarts(self) -> Path:
         """See `restarts.py`."""
         return self.path / "restarts.json"
+
+    @property
+    def supervised(self) -> Path:
+        """An empty file that is there while a supervisor would start the run again."""
+        return self.path / ".supervised"
 
     @property
     def steps(self) -> Path:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
+from hpctrain.launch.supervision import Supervision
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.sweep import MEMORY, PREFIX, memory_of, sweep
@@ -83,6 +84,7 @@ def _sweep_abandoned() -> None:
 
 
 def _clean_up(name: str, folder: Path, nodes: Sequence[str]) -> None:
+    Supervision(folder, 0).mark(None)
     sweep(name)
     AllocatedNodes(name, nodes).sweep(None)
     shutil.rmtree(folder, ignore_errors=True)

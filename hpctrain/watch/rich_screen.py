@@ -11,11 +11,18 @@ from rich.text import Text
 from hpctrain import formatting
 from hpctrain.printable import one_line
 from hpctrain.run.reporters.metric_curves import MetricCurves, metric_curves
+from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.watch.braille import Curve, Scale, draw, fitting_scale
 from hpctrain.watch.rank_states import RankState, stragglers, verdict
 from hpctrain.watch.snapshot import RunSnapshot
 
-_STATUS_STYLES = {"completed": "bold green", "running": "bold cyan", "not begun": "bold", "preempted": "bold yellow"}
+_STATUS_STYLES = {
+    "completed": "bold green",
+    "running": "bold cyan",
+    "not begun": "bold",
+    "preempted": "bold yellow",
+    "restarting": "bold yellow",
+}
 _CURVE_STYLES = {"train": "cyan", "test": "yellow", "logged": "green"}
 _SECTION_STYLES = {
     "compute": "blue",
@@ -41,7 +48,7 @@ def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8
     head = [*_header(snapshot, width), Text(meaning, _QUIET)]
     metrics, num_charts = [*metric_curves(snapshot.lines).values()], max(2, width // _CHART_WIDTH)
     time_lines = [*_newest_values(metrics[num_charts:], width), *_speed(snapshot), *_sections(snapshot, width)]
-    notices = _notices(snapshot)
+    notices = [*_restarts(snapshot), *_notices(snapshot)]
     room = height - len(head) - len(time_lines) - len(notices) - _LEAST_CHART - 2
     ranks = _ranks(snapshot, max(room, 1))
     left = height - len(head) - len(time_lines) - len(notices) - len(ranks)
@@ -68,6 +75,8 @@ def headline(snapshot: RunSnapshot) -> str:
         parts += [f"epoch {snapshot.epoch}/{info.epochs}"] if info.epochs else []
     if snapshot.exit_code is None and snapshot.seconds_left is not None:
         parts.append(f"{formatting.duration(snapshot.seconds_left)} left")
+    if snapshot.history and snapshot.history.restarts:
+        parts.append(formatting.count(len(snapshot.history.restarts), "restart"))
     return one_line("  ".join(parts))
 
 
@@ -232,6 +241,20 @@ def _doing(snapshot: RunSnapshot, state: RankState) -> str:
         return "ended"
     since = formatting.duration(max(snapshot.now - state.since, 0.0))
     return f"for {since} in {state.doing.words if state.doing else 'no call'}"
+
+
+def _restarts(snapshot: RunSnapshot) -> list[Text]:
+    """Their sum, and the newest ones."""
+    history = snapshot.history
+    if not history or not (totals := describe_restarts({**history.summary(), "goodput": snapshot.goodput})):
+        return []
+    found = [_labelled("so far" if snapshot.exit_code is None else "in all", "bold", totals)]
+    for restart in history.restarts[-2:]:
+        when = time.strftime("%H:%M:%S", time.localtime(restart.time))
+        where = f"after step {restart.step:,}" if restart.step else "while starting"
+        lost = f", {restart.lost_steps:,} lost" if restart.lost_steps else ""
+        found.append(_labelled("failed", "yellow", f"{when} {where}{lost}: {restart.cause}"))
+    return found
 
 
 def _notices(snapshot: RunSnapshot) -> list[Text]:

@@ -15,6 +15,7 @@ from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run_dir.restarts import RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
@@ -30,6 +31,7 @@ _LINES_FOR_SPEED = 5
 _FAILED_RANK = re.compile(r"rank (\d{1,9}): ")
 _CODES = {"completed": 0, "preempted": Preempted.exit_code}
 _SECONDS_TO_DIE = 5.0  # maximum time between the end of all ranks and the summary
+_SECONDS_TO_RESTART = 3600.0  # a supervisor that is lost with its node leaves its marker
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,8 @@ class RunSnapshot:
         ranks: states of the ranks with flight records in this directory.
         now, heard: time of this snapshot, and of the last sign of life of the run; seconds since 1970.
         world_size: number of ranks of the newest start; 0: unknown.
+        history: content of restarts.json.
+        is_supervised: whether a supervisor would start the run again.
     """
 
     run_dir: RunDir
@@ -57,14 +61,16 @@ class RunSnapshot:
     now: float
     heard: float
     world_size: int = 0
+    history: RestartHistory | None = None
+    is_supervised: bool = False
 
     @property
     def status(self) -> str:
-        """The status in the summary, or "not begun", "running", "silent", "killed"."""
-        if self.summary is not None:
-            return str(self.summary.get("status", "failed"))
-        if self._is_gone:
-            return "killed"
+        """The status in the summary, or "not begun", "running", "silent", "killed", "restarting"."""
+        if self.summary is not None or self._is_gone:
+            ended = "killed" if self.summary is None else str(self.summary.get("status", "failed"))
+            goes_on = self.is_supervised and ended not in _CODES and self.now - self.heard < _SECONDS_TO_RESTART
+            return "restarting" if goes_on else ended
         if self.heard and self.now - self.heard > SILENT_SECONDS:
             return "silent"
         return "running" if self.info else "not begun"
@@ -72,7 +78,7 @@ class RunSnapshot:
     @property
     def exit_code(self) -> int | None:
         """Exit code of the run: 0 completed, 75 preempted, 1 anything else; None while it runs."""
-        if self.summary is None and not self._is_gone:
+        if (self.summary is None and not self._is_gone) or self.status == "restarting":
             return None
         return _CODES.get(self.status, HpctrainError.exit_code)
 
@@ -118,6 +124,20 @@ class RunSnapshot:
         return max(total - self.step, 0) * seconds if total and seconds else None
 
     @property
+    def goodput(self) -> float | None:
+        """That of the summary; until the end an estimate from the lines, which only have the steps that count."""
+        if self.exit_code is not None:
+            return (self.summary or {}).get("goodput")
+        if not self.history or not self.is_supervised:
+            return None
+        seconds, before = 0.0, self.history.first_step
+        for line in self.steps:
+            if line["step"] > before:
+                seconds += (line["step"] - before) * sum(line["seconds"].values())
+                before = line["step"]
+        return seconds / max(self.now - self.history.began, seconds) if seconds else None
+
+    @property
     def _is_gone(self) -> bool:
         """Whether all ranks, on this machine, have ended without a summary."""
         states = self.ranks if len(self.ranks) >= min(self.world_size, FILES_AT_ONCE) else ()
@@ -139,6 +159,7 @@ class Watcher:
 
     def look(self) -> RunSnapshot:
         """Take a snapshot of the run."""
+        is_supervised = self._run_dir.supervised.exists()  # first: the last summary is written before it goes
         # In this order: a summary may be newer than the log and run.json that it is compared with, but never older.
         start = self._newest_start(0)
         info = _info(read_json_object(self._run_dir.begin))
@@ -165,6 +186,8 @@ class Watcher:
             now=now,
             heard=heard or _file_time(self._run_dir),
             world_size=world_size,
+            history=RestartHistory.read(self._run_dir),
+            is_supervised=is_supervised,
         )
         return replace(snapshot, summary=None) if _starts_again(snapshot, start) else snapshot
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, TextIO
 
@@ -12,10 +13,13 @@ from hpctrain.checkpoint.storage import Location
 from hpctrain.printable import heading_and_rows, one_line, say, shell_line
 from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
+from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.version import __version__
 
 Rows = Iterable[tuple[str, str]]
+
+_MOST_CAUSES = 3
 
 
 class Console(Reporter):
@@ -69,9 +73,10 @@ class Console(Reporter):
         status = summary.get("status", "ended")
         wall = self._info.startup_seconds + time.perf_counter() - self._began
         self.say("")
+        since = " since the last start" * bool(summary.get("restarts"))
         steps, total = summary.get("steps", self._info.first_step + self._steps), self._info.total_steps
         self.say(
-            f"{status}: {steps:,}{f' of {total:,}' * bool(total)} steps, {formatting.duration(wall)}",
+            f"{status}: {steps:,}{f' of {total:,}' * bool(total)} steps, {formatting.duration(wall)}{since}",
             "bold green" if status == "completed" else "bold red",
         )
         self._table(results(summary, has_epochs=bool(self._info.epochs)))
@@ -155,6 +160,13 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
         yield "peak memory", f"{formatting.size(max(peaks))} in a rank{together}"
     if summary.get("peak_gpu_bytes"):
         yield "GPU memory", f"{formatting.size(max(summary['peak_gpu_bytes']))} in a rank, at the peak"
+    if restarts := describe_restarts(summary):
+        yield "supervised", restarts
+    causes = Counter(summary.get("restart_causes", ())).most_common()
+    for cause, times in causes[:_MOST_CAUSES]:
+        yield "", f"{times} x {cause}"
+    if others := sum(times for _, times in causes[_MOST_CAUSES:]):
+        yield "", f"{others} more in summary.json"
 
 
 def metric_rows(metrics: Mapping[str, float | None], decimals: int) -> Rows:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from textwrap import shorten
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,6 +17,8 @@ from hpctrain.run.reporters.metric_curves import MetricCurves, Points, is_step, 
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.picture import QUIET, new_figure, write_picture
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run_dir.restarts import Restart, RestartHistory, describe_restarts
+from hpctrain.run_dir.run_dir import RunDir
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -24,10 +28,12 @@ Lines = Sequence[Mapping[str, Any]]
 
 _MOST_LINES = 20_000  # of a longer run an even sample is drawn
 _MOST_METRICS = 14  # with learning rate and time, four rows of four panels
+_MOST_CAUSES = 5  # of restarts
 
 # After Okabe and Ito (2008): they differ for any colour vision, and have labels in any case
 _TRAIN = "#0072B2"
 _SOURCES = {"train": _TRAIN, "test": "#D55E00", "logged": "#009E73"}
+_RESTART = "#B2182B"
 _PARTS = {
     "compute": "#4C93C3",
     "communication": "#DE7B33",
@@ -56,14 +62,16 @@ class Curves(Reporter):
 
     def on_end(self, summary: Mapping[str, Any]) -> None:
         """Draw and write the picture; nothing if neither a step nor a metric was logged."""
-        write_picture(self._image, self._draw, self._note)
+        write_picture(self._image, partial(self._draw, summary), self._note)
 
-    def _draw(self) -> Figure | None:
+    def _draw(self, summary: Mapping[str, Any]) -> Figure | None:
         lines = MetricHistory(self._metrics, _MOST_LINES).read()
-        return draw(lines, self._title) if any(map(is_step, lines)) or metric_curves(lines) else None
+        if not any(map(is_step, lines)) and not metric_curves(lines):
+            return None
+        return draw(lines, self._title, RestartHistory.read(RunDir(self._metrics.parent)), summary.get("goodput"))
 
 
-def draw(lines: Lines, title: str) -> Figure:
+def draw(lines: Lines, title: str, history: RestartHistory | None = None, goodput: float | None = None) -> Figure:
     """A figure of the lines of a metrics.jsonl with a step or a metric. Raises ImportError without matplotlib."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
@@ -72,6 +80,9 @@ def draw(lines: Lines, title: str) -> Figure:
     if any(line.get("learning_rate") is not None for line in steps):
         panels.append(partial(_draw_learning_rate, steps=steps))
     panels += [partial(_draw_time, steps=steps)] if steps else []
+    if history and history.restarts:
+        heading = describe_restarts({**history.summary(), "goodput": goodput})
+        panels.append(partial(_draw_restarts, restarts=history.restarts, heading=heading))
     columns = 2 if len(panels) <= 6 else 3 if len(panels) <= 12 else 4
     rows = -(-len(panels) // columns)
     more = len(metrics) - _MOST_METRICS
@@ -141,6 +152,28 @@ def _draw_time(axes: Axes, steps: Lines) -> None:
         axes,
         [(float(y), f"{name} {part:.0%}", _PARTS[name]) for y, name, part in zip(middles, names, share, strict=True)],
     )
+
+
+def _draw_restarts(axes: Axes, restarts: Sequence[Restart], heading: str) -> None:
+    """A row for each of the most frequent causes."""
+    axes.set_title(heading, loc="left", fontsize=11, fontweight="bold")
+    frequent = [cause for cause, _ in Counter(restart.cause for restart in restarts).most_common(_MOST_CAUSES)]
+    rows: dict[str, list[tuple[int, int]]] = {cause: [] for cause in frequent}
+    resumed = 0
+    for restart in restarts:
+        failed = restart.step or resumed
+        resumed = failed - (restart.lost_steps or 0)
+        rows.setdefault(restart.cause if restart.cause in frequent else "other causes", []).append((resumed, failed))
+    for row, (cause, spans) in enumerate(rows.items()):
+        begins, ends = np.minimum(spans, axes.get_xlim()[1]).T
+        axes.hlines([row] * len(spans), begins, ends, color=_RESTART, linewidth=6, alpha=0.35)
+        axes.plot(ends, [row] * len(spans), "x", color=_RESTART, clip_on=False)
+        label = drawable(shorten(f"{len(spans)} x {cause}", 64, placeholder=" ..."))
+        place = {"xycoords": axes.get_yaxis_transform(), "textcoords": "offset points"}
+        axes.annotate(label, (0, row), (4, 7), fontsize=9, color=QUIET, **place)  # type: ignore[arg-type]
+    axes.set_yticks(range(len(rows)), [""] * len(rows))
+    axes.set_ylim(len(rows) - 0.5, -0.8)
+    axes.set_xlabel("step; crosses: failures, bars: lost steps", color=QUIET, fontsize=9, loc="right")
 
 
 def _draw_trend(axes: Axes, points: Points) -> float:
