@@ -251,6 +251,11 @@ def with_local_process(process: LocalProcess, environ: Mapping[str, str] = os.en
     return {**environ, **{name: str(value) for name, value in values.items()}}
 
 
+def become_local_process(process: LocalProcess, environ: MutableMapping[str, str] = os.environ) -> None:
+    """The same for a rank that is forked."""
+    environ.update(with_local_process(process, {}))
+
+
 def prepare(
     launcher: Launcher, threads: int = 0, environ: MutableMapping[str, str] = os.environ
 ) -> PreparedEnvironment:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
-from hpctrain.launch.environment import with_local_process
+from hpctrain.launch.environment import become_local_process, with_local_process
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
@@ -51,7 +51,21 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
     Standard error names that rank, unless the rank has printed the reason itself. Call it from the main thread. Raises
     EnvironmentProblem without shared memory.
     """
-    descriptor = create(size)
+    ranks = _launch(command, size)
+    assert ranks
+    if ranks.failure and not ranks.failure.is_explained:
+        say(str(ranks.failure), file=sys.stderr)
+    return ranks.exit_code
+
+
+def fork_local_ranks(size: int) -> int | None:
+    """The same with copies of this process, in each of which it returns None. It prints nothing."""
+    ranks = _launch(None, size)
+    return ranks.exit_code if ranks else None
+
+
+def _launch(command: Sequence[str] | None, size: int) -> _Ranks | None:
+    descriptor, launcher = create(size), os.getpid()
     ranks = _Ranks(MappedMemory(descriptor, size))
     # Signals are received one after the other, so that none interrupts an operation.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
@@ -59,17 +73,32 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
     try:
         for rank in range(size):
             ranks.start(command, LocalProcess(rank, size, descriptor), before)
+            if os.getpid() != launcher:
+                return None
         ranks.attend()
     finally:
-        ranks.kill()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        os.close(descriptor)
-    failure = ranks.failure
-    if failure is None:
-        return 0
-    if not failure.is_explained:
-        say(str(failure), file=sys.stderr)
-    return 1 if failure.code < 0 else failure.code
+        if os.getpid() == launcher:
+            ranks.kill()
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            os.close(descriptor)
+    return ranks
+
+
+@dataclass(frozen=True)
+class _ForkedRank:
+    """What the launcher uses of `Popen`."""
+
+    pid: int
+
+    def poll(self) -> int | None:
+        ended, status = os.waitpid(self.pid, os.WNOHANG)
+        return os.waitstatus_to_exitcode(status) if ended else None
+
+    def wait(self) -> None:
+        os.waitpid(self.pid, 0)
+
+    def send_signal(self, number: int) -> None:
+        os.kill(self.pid, number)
 
 
 @dataclass(frozen=True)
@@ -98,13 +127,18 @@ class _Ranks:
     def __init__(self, memory: MappedMemory) -> None:
         self.failure: _FailedRank | None = None
         self._memory = memory
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._running: dict[int, subprocess.Popen[bytes] | _ForkedRank] = {}
 
-    def start(self, command: Sequence[str], process: LocalProcess, signals: set[int]) -> None:
+    @property
+    def exit_code(self) -> int:
+        """That of the job."""
+        return 0 if self.failure is None else 1 if self.failure.code < 0 else self.failure.code
+
+    def start(self, command: Sequence[str] | None, process: LocalProcess, signals: set[int]) -> None:
         """Start one process, with this signal mask, in its own process group: so Ctrl-C reaches only the launcher.
 
         As under mpirun, rank 0 gets the standard input, unless it is a terminal, which only the foreground process
-        group may read.
+        group may read. Without a command it forks.
         """
         launcher, prctl = os.getpid(), ctypes.CDLL(None).prctl
 
@@ -114,6 +148,15 @@ class _Ranks:
                 os._exit(1)
             signal.pthread_sigmask(signal.SIG_SETMASK, signals)
 
+        if command is None:
+            pid = os.fork()
+            os.setpgid(pid, 0)  # in both processes, since either may come first
+            if pid:
+                self._running[process.rank] = _ForkedRank(pid)
+            else:
+                before_it_is_python()
+                become_local_process(process)
+            return
         self._running[process.rank] = subprocess.Popen(
             command,
             stdin=None if process.rank == 0 and not os.isatty(0) else subprocess.DEVNULL,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import select
 import shlex
 import signal
+import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +21,8 @@ from hpctrain.supervise.sweep import memory_of, sweep
 # Where Open MPI 5 and 4 keep the files of their shared memory, which stay if the launcher is killed.
 _BACKING = tuple(f"OMPI_MCA_{part}_backing_directory" for part in ("btl_sm", "btl_vader", "osc_sm"))
 _SECONDS_TO_END = 2.0  # for a launcher that ends ranks on other nodes
+_STANDBY = ("-m", "hpctrain.supervise.standby")
+_GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 
 
 @dataclass(frozen=True)
@@ -52,6 +56,8 @@ class RankPlacement:
 class Launch:
     """The processes of one start."""
 
+    _stdin = subprocess.DEVNULL
+
     def __init__(
         self, name: str, files: Supervision, program: Program, placement: RankPlacement, *, is_standby: bool = False
     ) -> None:
@@ -59,31 +65,26 @@ class Launch:
         self.files, self.placement = files, placement
         self._name, self._is_local = name, program.launcher[0] == LOCAL
         variables = {**program.variables, **supervised(name, files.folder, files.launch, files.memory)}
-        words = [*(["-m", "hpctrain.supervise.standby"] if is_standby else []), *program.words]
+        self._first_launch = files.launch
         environment = {**for_launcher(), **variables, **_slurm_variables(program, placement)}
-        if self._is_local:
-            command = [
-                program.python[0],
-                "-m",
-                "hpctrain.local",
-                "-n",
-                str(placement.ranks),
-                *program.python[1:],
-                *words,
-            ]
-        else:
-            memory = memory_of(name, files.launch)
-            command = [*_launcher(program, placement), *_in_shell([*program.python, *words], variables, memory)]
+        command = self._command(program, variables, is_standby=is_standby)
         try:
             self._process = subprocess.Popen(
                 command,
-                stdin=subprocess.DEVNULL,
+                stdin=self._stdin,
                 env=environment,
                 process_group=0,  # Ctrl-C reaches only the supervisor
                 preexec_fn=lambda: signal.signal(signal.SIGUSR1, signal.SIG_IGN),  # it would kill what is starting
             )
         except OSError as error:
             raise EnvironmentProblem(f"{command[0]} cannot be started: {error.strerror}; see --launcher") from error
+
+    def _command(self, program: Program, variables: Mapping[str, str], *, is_standby: bool) -> list[str]:
+        python, *words = [*program.python, *(_STANDBY if is_standby else ()), *program.words]
+        if self._is_local:
+            return [python, "-m", "hpctrain.local", "-n", str(self.placement.ranks), *words]
+        memory = memory_of(self._name, self.files.launch)
+        return [*_launcher(program, self.placement), *_in_shell([python, *words], variables, memory)]
 
     def exit_code(self, seconds: float = 0.0) -> int | None:
         """That of the launcher, or the negative number of its signal; None if it is still running after `seconds`."""
@@ -101,8 +102,52 @@ class Launch:
             self._process.terminate()
             self.exit_code(_SECONDS_TO_END)
         self._process.kill()
-        sweep(self._name, self.files.launch)
+        sweep(self._name, self._first_launch)
         self._process.wait()
+
+
+class ForkServer(Launch):
+    """A standby launch that forks local ranks, again and again: its imports take cores from training only once."""
+
+    def __init__(self, name: str, files: Supervision, program: Program, placement: RankPlacement) -> None:
+        self._socket, other_end = socket.socketpair()
+        self._code: int | None = None
+        with other_end:
+            self._stdin = other_end.fileno()
+            super().__init__(name, files, program, placement)
+
+    @staticmethod
+    def can_start(program: Program) -> bool:
+        """Not beside a GPU: an import may open its driver, which then fails in a forked process."""
+        return program.launcher[0] == LOCAL and not any(Path(driver).exists() for driver in _GPU_DRIVERS)
+
+    def _command(self, program: Program, variables: Mapping[str, str], *, is_standby: bool) -> list[str]:
+        return [*program.python, *_STANDBY, "--fork", str(self.placement.ranks), *program.words]
+
+    def fork(self) -> None:
+        """Start the ranks of the launch of `files`."""
+        with suppress(OSError):  # `exit_code` tells that it has ended
+            self._socket.send(b"%d" % self.files.launch)
+
+    def exit_code(self, seconds: float = 0.0) -> int | None:
+        """That of its ranks, or its own."""
+        if self._code is None and select.select([self._socket], [], [], seconds)[0]:
+            try:
+                self._code = int(self._socket.recv(32))
+            except (OSError, ValueError):
+                self._code = self._process.wait()
+        return self._code
+
+    def end_ranks(self) -> bool:
+        """Returns whether it can start others."""
+        sweep(self._name, self._first_launch, spared=self._process.pid)
+        has_answered, self._code = self.exit_code(_SECONDS_TO_END) is not None, None
+        return has_answered and self._process.poll() is None
+
+    def end(self) -> None:
+        """End it with its ranks."""
+        super().end()
+        self._socket.close()
 
 
 def _is_srun(program: Program) -> bool:

@@ -1,17 +1,23 @@
-"""A rank of a standby launch: it imports what the running ranks have imported, waits, and then runs the program.
+"""A standby launch: it imports what the running ranks have imported, waits, and then runs the program.
 
-python -m hpctrain.supervise.standby (SCRIPT.py | -m MODULE) [ARGUMENT ...]
+    python -m hpctrain.supervise.standby [--fork RANKS] (SCRIPT.py | -m MODULE) [ARGUMENT ...]
+
+It is one of the ranks, or with --fork a fork server: the launcher of local ranks, for any number of launches. Its
+standard input is then a socket, on which it gets the number of each launch, and answers with the exit code.
 """
 
 from __future__ import annotations
 
+import gc
+import os
 import runpy
 import sys
 import time
 from importlib import import_module
 from pathlib import Path
 
-from hpctrain.launch.environment import detect_launcher, threads_for_imports
+from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher, threads_for_imports
+from hpctrain.launch.local_launch import fork_local_ranks
 from hpctrain.launch.startup import count_from_now
 from hpctrain.launch.supervision import Supervision, supervision
 
@@ -20,18 +26,51 @@ _SHORTEST_SLEEP = 0.05
 
 
 def main(words: list[str]) -> None:
-    """`words`: the arguments of Python for the program."""
-    own, launcher = supervision(), detect_launcher()
+    """`words`: those of the command line."""
+    own = supervision()
     assert own, "only a supervisor starts it"
-    with threads_for_imports(launcher):
-        for run in Supervision(own.folder, own.read_orders().launch).read_runs():
-            for module in run.imports:
-                import_module(module)
+    if words[0] == "--fork":
+        size = int(words[1])
+        _import_ahead(own, Launcher(LOCAL, 0, size, 0, size))
+        if _serve(own, size):
+            _run(words[2:])
+        return
+    _import_ahead(own, launcher := detect_launcher())
     while own.read_orders().launch != own.launch:
         if not own.folder.exists():  # the supervisor has ended
             return
         time.sleep(max(_SHORTEST_SLEEP, (launcher.size or 1) / _LOOKS_PER_SECOND))
     count_from_now()
+    _run(words)
+
+
+def _import_ahead(own: Supervision, launcher: Launcher) -> None:
+    gc.disable()
+    with threads_for_imports(launcher):
+        for module in own.read_orders().imports:
+            import_module(module)
+    gc.freeze()  # each full collection would visit all these objects, and after a fork copy their pages
+    gc.enable()
+
+
+def _serve(own: Supervision, size: int) -> bool:
+    """Returns True in each rank, and False in the server when the supervisor has ended."""
+    while request := os.read(0, 32):
+        own.launch = int(request)
+        if (code := fork_local_ranks(size)) is None:
+            with open(os.devnull, "rb") as nothing:
+                os.dup2(nothing.fileno(), 0)
+            # Without a seed, these differ from process to process.
+            if random := sys.modules.get("numpy.random"):
+                random.seed()
+            if torch := sys.modules.get("torch"):
+                torch.default_generator.seed()
+            return True
+        os.write(0, b"%d" % code)
+    return False
+
+
+def _run(words: list[str]) -> None:
     if words[0] == "-m":
         sys.argv = words[1:]
         runpy.run_module(words[1], run_name="__main__", alter_sys=True)

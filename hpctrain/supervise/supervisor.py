@@ -8,6 +8,8 @@ A launcher may return 0 after the loss of a node, so it is summary.json that tel
 
 from __future__ import annotations
 
+import errno
+import os
 import sys
 import time
 from contextlib import suppress
@@ -24,7 +26,7 @@ from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.supervise.guard import Guard
-from hpctrain.supervise.launch import Launch, Program, RankPlacement
+from hpctrain.supervise.launch import ForkServer, Launch, Program, RankPlacement
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.stalls import StallCheck
 from hpctrain.supervise.sweep import memory_of
@@ -36,12 +38,15 @@ STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, Hpctrain
 _OWN_CODES = range(126)  # launchers report signals with others
 _WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/howto/run.md"
 _LOOK_SECONDS = 0.2
+_FAILURE_SECONDS = 0.02  # between looks at only the file of a failure
 _ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
 _SECONDS_AFTER_FAILURE = 60.0  # for the ranks of a job to end; a script may have caught it
 _SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
 _SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass, for a while
 _SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, would only repeat that work
 _SECONDS_TO_OPEN = 3600.0  # for the ranks of a job to connect
+_SECONDS_FOR_THE_DISK = (0, 10, 40)  # by the starts without progress, which would all be spent in a short outage
+_DISK_ERRORS = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)))
 _STANDBY_BYTES = 2**30  # free memory for each standby rank, which takes about a third of it
 
 
@@ -123,9 +128,13 @@ class Supervisor:
                     try:
                         outcome = self._attend(launch)
                     finally:
-                        launch.end()
+                        self._end(launch)
                     if (code := self._judge(launch, outcome)) is not None:
                         return code
+                    launch.files.remove_files()
+                    self._wait_for_disk(outcome.cause)
+                    if self._stop:
+                        return STOPPED
         finally:
             self._end_standby()
             guard.watch(self._allocation.nodes)
@@ -133,13 +142,37 @@ class Supervisor:
 
     def _start(self) -> Launch:
         placement, standby = self._placement(), self._standby
-        if standby and (standby.placement != placement or standby.exit_code() is not None):
+        is_last_try = self._idle_starts == STARTS_WITHOUT_PROGRESS - 1  # the early imports may be the cause
+        if standby and (is_last_try or standby.placement != placement or standby.exit_code() is not None):
             self._end_standby()
         standby, self._standby = self._standby, None
+        if standby and standby.files.launch == self._orders.launch:  # a fork server serves again
+            standby.files = self._next_files()
         files = standby.files if standby else self._next_files()
         self._orders.launch = files.launch
         files.write_orders(self._orders)
+        if isinstance(standby, ForkServer):
+            standby.fork()
         return standby or Launch(self._name, files, self._program, placement)
+
+    def _end(self, launch: Launch) -> None:
+        if isinstance(launch, ForkServer) and launch.end_ranks():
+            self._standby = launch
+        else:
+            launch.end()
+
+    def _wait_for_disk(self, cause: str) -> None:
+        """It may be full or away only for a while. The folder of the orders may be on it."""
+        try:
+            Supervision(self._folder, 0).write_orders(self._orders)
+            seconds = _SECONDS_FOR_THE_DISK[self._idle_starts] * any(error in cause for error in _DISK_ERRORS)
+        except HpctrainError:
+            seconds = _SECONDS_FOR_THE_DISK[-1]
+        if seconds:
+            _said(f"waits {seconds} s for the disk")
+        deadline = time.monotonic() + seconds
+        while not self._stop and time.monotonic() < deadline:
+            time.sleep(_LOOK_SECONDS)
 
     def _next_files(self) -> Supervision:
         self._num_launches += 1
@@ -161,7 +194,7 @@ class Supervisor:
         started = stepless_at = sound_at = time.monotonic()
         stalls, asked_at = StallCheck(started, self._patience), 0.0
         while True:
-            code, now = launch.exit_code(_LOOK_SECONDS), time.monotonic()
+            code, now = _wait_a_moment(launch), time.monotonic()
             outcome = Outcome.so_far(launch.files, code, now - started)
             stepless_at = stepless_at if outcome.step else now
             sound_at = sound_at if outcome.failure and not self._program.is_script else now
@@ -173,8 +206,16 @@ class Supervisor:
             if self._stop and now - asked_at > _ASK_SECONDS and outcome.status != "preempted":
                 launch.ask_to_stop()
                 asked_at = now
-            if now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status and self._wants_standby(outcome):
-                self._standby = Launch(self._name, self._next_files(), self._program, launch.placement, is_standby=True)
+            is_training = now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status
+            if is_training and not isinstance(launch, ForkServer) and self._wants_standby(outcome):
+                with suppress(HpctrainError):  # the run goes on without one
+                    self._standby = self._new_standby(launch, outcome.runs[-1].imports)
+
+    def _new_standby(self, running: Launch, imports: list[str]) -> Launch:
+        self._orders.imports = imports
+        running.files.write_orders(self._orders)
+        arguments = self._name, self._next_files(), self._program, running.placement
+        return ForkServer(*arguments) if ForkServer.can_start(self._program) else Launch(*arguments, is_standby=True)
 
     def _trouble(self, launch: Launch, outcome: Outcome, stalls: StallCheck) -> str:
         """Why a launch that is still running must be ended; empty if it goes on."""
@@ -285,9 +326,20 @@ class Supervisor:
         history = RestartHistory.read(run_dir) or RestartHistory(self._orders.began)
         history.add(Restart(**fields) for place, fields in self._orders.restarts if place == len(runs) - 1)
         if before.get("status") != "completed":
+            if begun := read_json_object(run_dir.begin):  # by this `watch` knows to which start a summary belongs
+                before["startup_seconds"] = begun.get("startup_seconds")
             with suppress(HpctrainError):  # a full disk may be the cause
                 history.write(run_dir)
                 write_json(run_dir.summary, {**before, "status": "failed", "error": error, **history.summary()})
+
+
+def _wait_a_moment(launch: Launch) -> int | None:
+    """Returns its `exit_code`, early if it tells of a failure."""
+    known = version_of(launch.files.failure_file)
+    for _ in range(round(_LOOK_SECONDS / _FAILURE_SECONDS)):
+        if (code := launch.exit_code(_FAILURE_SECONDS)) is not None or version_of(launch.files.failure_file) != known:
+            break
+    return code
 
 
 def _error_of(outcome: Outcome) -> str:

@@ -9,6 +9,7 @@ supervisor and the number of their launch. The command prints the name of its no
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import sys
@@ -23,6 +24,9 @@ MEMORY = Path("/dev/shm")
 PREFIX = "hpctrain-supervisor-"
 
 _SECONDS_TO_DIE = 30.0  # a process may wait for a disk, or release the memory of a GPU
+# These remove the semaphores and the shared memory of a loader's workers when those have ended, and then end too.
+_CLEANERS = re.compile(rb"multiprocessing\.resource_tracker|torch_shm_manager")
+_SECONDS_TO_CLEAN = 5.0
 
 
 def memory_of(name: str, launch: int | None = None) -> Path:
@@ -31,15 +35,17 @@ def memory_of(name: str, launch: int | None = None) -> Path:
     return folder if launch is None else folder / f"launch-{launch}"
 
 
-def sweep(name: str, launch: int | None = None) -> bool:
-    """For one launch, or for all and their snapshots. Returns whether all processes have ended."""
+def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
+    """For one launch, or for all and their snapshots. Returns whether all processes but `spared` have ended."""
     mark = f"\0{LAUNCH}={name}/".encode() + (b"" if launch is None else b"%d\0" % launch)
-    deadline, dying = time.monotonic() + _SECONDS_TO_DIE, set[int]()
-    while dying := {*filter(_is_alive, dying), *(marked := _marked(mark))}:
+    began, dying = time.monotonic(), set[int]()
+    while dying := {*filter(_is_alive, dying), *(marked := {*_marked(mark)} - {spared})}:
         for pid in marked:
             with suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        if time.monotonic() > deadline:
+                is_cleaner = _CLEANERS.search(Path(f"/proc/{pid}/cmdline").read_bytes())
+                if not is_cleaner or time.monotonic() - began > _SECONDS_TO_CLEAN:
+                    os.kill(pid, signal.SIGKILL)
+        if time.monotonic() - began > _SECONDS_TO_DIE:
             break
         time.sleep(0.01)
     shutil.rmtree(memory_of(name, launch), ignore_errors=True)
