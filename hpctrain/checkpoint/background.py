@@ -129,7 +129,7 @@ class BackgroundSave:
     def _publish(self) -> Future[Location]:
         self._writing.result()
         self._comm.idle_barrier()
-        written = [files for of_rank in self._comm.gather_objects(self._written) for files in of_rank]
+        written = [files for of_rank in self._comm.gather_objects(self._written, root=0) for files in of_rank]
         self._publishing = self._start(
             lambda: "" if self._comm.rank else publish(Solo(), self._draft, written, self._keep)
         )

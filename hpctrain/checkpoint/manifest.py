@@ -9,14 +9,16 @@
 There is no pickle, so loading a checkpoint cannot run code. `manifest.json` is written last, so a checkpoint without
 one is incomplete. It contains:
 
-    format    version of this layout
-    step      training steps done
-    sequence  number of the checkpoint in its run directory, in order of writing, from 1
-    written   time of day, UTC
-    hpctrain  version that wrote it
-    files     for each file its size, its SHA-256 and the dtype and shape of each tensor; for a part of an array also
-              the name and shape of the whole array, and the start of the part in each dim
-    checksum  SHA-256 of all of the above, to distinguish a damaged manifest from a damaged file
+    format         version of this layout
+    step           training steps done
+    sequence       number of the checkpoint in its run directory, in order of writing, from 1
+    bytes          of all other files together
+    head_checksum  SHA-256 of the above, the head. It is the first line, and enough to order and prune checkpoints
+    written        time of day, UTC
+    hpctrain       version that wrote it
+    files          for each file its size and its SHA-256
+    arrays, cuts   the dtype and shape of each array, and the positions and files of its parts: see `cuts`
+    checksum       SHA-256 of all of the above, to distinguish a damaged manifest from a damaged file
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -31,13 +34,16 @@ from typing import Any
 
 from hpctrain.checkpoint.storage import Storage
 from hpctrain.errors import CheckpointError
-from hpctrain.layout.shards import Shard
 from hpctrain.version import __version__
 
 NAME = "manifest.json"
 STATE = "state.json"
-FORMAT = 2
-READ_FORMATS = (1, 2)  # version 1 had only whole arrays, in one file for each kind
+FORMAT = 3
+READ_FORMATS = (1, 2, 3)  # 1 had only whole arrays, in one file for each kind; 1 and 2 list "tensors" for each file
+
+_HEAD = ("format", "step", "sequence", "bytes", "head_checksum")
+_MOST_HEAD_BYTES = 256
+_END = b"\n}"  # occurs nowhere else in a manifest
 
 
 def name_of(step: int) -> str:
@@ -51,25 +57,28 @@ def step_of(name: str) -> str:
 
 
 def build(step: int, sequence: int, files: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """The manifest of these files, each with its entry."""
+    """The manifest of these files, each with its "bytes", its "sha256", and as "parts" its `cuts.describe_file`.
+
+    Raises CheckpointError if their parts do not fit together.
+    """
+    from hpctrain.checkpoint import cuts  # with NumPy, which `--help` must not wait for
+
+    head = {"format": FORMAT, "step": step, "sequence": sequence, "bytes": sum(files[file]["bytes"] for file in files)}
     manifest: dict[str, Any] = {
-        "format": FORMAT,
-        "step": step,
-        "sequence": sequence,
+        **head,
+        "head_checksum": _checksum(head),
         "written": datetime.now(UTC).isoformat(timespec="seconds"),
         "hpctrain": __version__,
-        "files": dict(sorted(files.items())),
+        "files": {file: {key: files[file][key] for key in ("bytes", "sha256")} for file in sorted(files)},
+        **cuts.merge({file: entry["parts"] for file, entry in files.items() if "parts" in entry}),
     }
     return {**manifest, "checksum": _checksum(manifest)}
 
 
-def tensor_entry(shard: Shard, dtype: str) -> dict[str, Any]:
-    """The entry of an array, or of a part of one, in that of its file."""
-    entry: dict[str, Any] = {"dtype": dtype, "shape": [*shard.shape]}
-    if shard.is_whole:
-        return entry
-    name, starts = shard.name.partition("/")[2], [cut.start for cut in shard.slices]
-    return {**entry, "name": name, "global_shape": [*shard.global_shape], "starts": starts}
+def encode(manifest: Mapping[str, Any]) -> bytes:
+    """The content of its file: JSON, with a line for the head and one for each other field."""
+    lines = [{key: manifest[key] for key in _HEAD}, *({key: manifest[key]} for key in manifest if key not in _HEAD)]
+    return b"{" + ",\n".join(json.dumps(line, separators=(",", ":"))[1:-1] for line in lines).encode() + _END
 
 
 def load(storage: Storage, name: str) -> dict[str, Any]:
@@ -92,7 +101,7 @@ def load(storage: Storage, name: str) -> dict[str, Any]:
     if manifest["format"] not in READ_FORMATS:
         raise CheckpointError(
             f"{location}: {NAME} has format {manifest['format']!r}, but this version of hpctrain only reads "
-            "formats 1 and 2"
+            f"formats 1 to {FORMAT}"
         )
     if manifest.pop("checksum", None) != _checksum(manifest):
         raise CheckpointError(f"{location}: {NAME} is damaged: its checksum does not match its content")
@@ -120,6 +129,17 @@ def check_sizes(storage: Storage, name: str, manifest: Mapping[str, Any]) -> Non
             raise CheckpointError(f"{location}: {file} is damaged: it has {sizes[file]:,} bytes of {entry['bytes']:,}")
 
 
+def is_complete(storage: Storage, name: str) -> bool:
+    """Whether no file of a checkpoint is missing or cut short. The manifest is only loaded if its head leaves doubt."""
+    try:
+        head, sizes = _head(storage, name), _sizes(storage, name)
+        if not head or head["bytes"] != sum(sizes.values()) - sizes.get(NAME, 0):
+            check_sizes(storage, name, load(storage, name))
+    except CheckpointError:
+        return False
+    return True
+
+
 def newest_first(storage: Storage) -> list[str]:
     """The names of all checkpoints, from the one written last: the highest step, unless a run went back."""
     return sorted(storage.names(), key=lambda name: (_sequence(storage, name), name), reverse=True)
@@ -134,9 +154,21 @@ def next_sequence(storage: Storage) -> int:
 def _sequence(storage: Storage, name: str) -> float:
     """Position of a checkpoint in the order of writing; an unreadable one may be the newest, and is listed first."""
     try:
-        return int(load(storage, name)["sequence"])
+        return int((_head(storage, name) or load(storage, name))["sequence"])
     except CheckpointError:
         return math.inf
+
+
+def _head(storage: Storage, name: str) -> dict[str, Any] | None:
+    """The head of a manifest; None if the format is another, the head is damaged, or the file lacks its end."""
+    try:
+        with storage.open(name, NAME) as opened:
+            head: dict[str, Any] = json.loads(opened.read(_MOST_HEAD_BYTES).partition(b",\n")[0] + b"}")
+            opened.seek(-len(_END), os.SEEK_END)
+            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] == FORMAT
+    except (OSError, ValueError):
+        return None
+    return head if is_whole and head.pop("head_checksum") == _checksum(head) else None
 
 
 def _sizes(storage: Storage, name: str) -> dict[str, int]:

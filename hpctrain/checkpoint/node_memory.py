@@ -27,7 +27,8 @@ from zlib import crc32
 import numpy as np
 
 from hpctrain.checkpoint.background import spare_bytes
-from hpctrain.checkpoint.reader import Checkpoint, StoredArray
+from hpctrain.checkpoint.cuts import StoredArray
+from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, row_pieces
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes, read_box
 from hpctrain.comm.communicator import Communicator

@@ -65,7 +65,7 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
     draft is then removed, and earlier checkpoints are unchanged.
     """
     comm.idle_barrier()
-    of_all = [files for of_rank in comm.gather_objects(written) for files in of_rank]
+    of_all = [files for of_rank in comm.gather_objects(written, root=0) for files in of_rank]
     not_finite = sorted({name for files in of_all for name in files.not_finite})
     failure = next((files.failure for files in of_all if files.failure), draft.failure)
     if comm.rank == 0:
@@ -74,12 +74,12 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
         if (failure or not_finite) and not draft.failure:
             with suppress(OSError):  # the next writer tries again
                 draft.storage.remove(draft.name)
-    failure = comm.gather_objects(failure)[0]
+    needed = len(draft.state) + sum(files.num_bytes for files in of_all)
+    failure, not_finite, needed = comm.gather_objects((failure, not_finite, needed))[0]
     location = draft.storage.location(manifest.name_of(draft.step))
     if not_finite:
         raise _not_finite(draft.step, not_finite)
     if failure:
-        needed = len(draft.state) + sum(files.num_bytes for files in of_all)
         raise CheckpointError(
             f"cannot write the checkpoint {location}: {failure.why}{failure.where}; "
             f"{draft.storage.room_for(needed, failure.why)}. Earlier checkpoints are not affected"
@@ -99,12 +99,15 @@ def prune(storage: Storage, keep: int) -> None:
     """
     if keep < 1:
         raise ValueError(f"keep is {keep}, but must be at least 1")
-    complete = [name for name in manifest.newest_first(storage) if _is_complete(storage, name)]
+    if len(storage.names()) <= keep:
+        return
+    complete = [name for name in manifest.newest_first(storage) if manifest.is_complete(storage, name)]
     best = kept_names(Path(str(storage.location())))
     try:
         for name in complete[keep:]:
             if name not in best:
-                storage.remove(name)
+                with suppress(FileNotFoundError):  # a user prunes too
+                    storage.remove(name)
     except OSError as error:
         raise CheckpointError(f"cannot remove old checkpoints in {storage.location()}: {error.strerror}") from error
 
@@ -119,17 +122,9 @@ def _complete(draft: Draft, entries: dict[str, dict[str, Any]]) -> WriteFailure 
         content = manifest.build(draft.step, manifest.next_sequence(storage), entries)
         manifest.check_sizes(storage, draft.name, content)
         with closing(storage.create(draft.name, manifest.NAME)) as file:
-            file.write(json.dumps(content, indent=1).encode())
+            file.write(manifest.encode(content))
         storage.publish(draft.name, manifest.name_of(draft.step))
     return attempt.failure
-
-
-def _is_complete(storage: Storage, name: str) -> bool:
-    try:
-        manifest.check_sizes(storage, name, manifest.load(storage, name))
-    except CheckpointError:
-        return False
-    return True
 
 
 def _not_finite(step: int, arrays: Sequence[str]) -> NonFiniteLossError:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -15,44 +13,16 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.cuts import StoredArray, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Location, Storage
-from hpctrain.checkpoint.tensor_file import code_of, find_tensors, read_box
+from hpctrain.checkpoint.tensor_file import find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
 
 _MOST_OPEN_FILES = 32
-_NUMBER = re.compile(r"(-\d+-of-\d+)?\.safetensors$")  # the part of a file name after the kind of its arrays
-
-
-@dataclass(frozen=True)
-class FilePart:
-    """A part of an array: its position in the array, the file that contains it, and its name there."""
-
-    slices: Slices
-    file: str
-    key: str
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """Shape of the part."""
-        return tuple(cut.stop - cut.start for cut in self.slices)
-
-
-@dataclass(frozen=True)
-class StoredArray:
-    """An array of a checkpoint: the name of its dtype in NumPy, its shape, and its parts."""
-
-    dtype: str
-    shape: tuple[int, ...]
-    parts: list[FilePart] = field(default_factory=list)
-
-    @property
-    def num_bytes(self) -> int:
-        """Size of the whole array."""
-        return prod(self.shape) * np.dtype(self.dtype).itemsize
 
 
 class Checkpoint:
@@ -67,13 +37,12 @@ class Checkpoint:
         num_bytes: on disk.
     """
 
-    def __init__(self, storage: Storage, name: str) -> None:
+    def __init__(self, storage: Storage, name: str, content: Mapping[str, Any] | None = None) -> None:
         """Raises CheckpointError if a file is missing or has a wrong size, or if the manifest is invalid.
 
-        Contents of array files are checked by `verify`.
+        Contents of array files are checked by `verify`. `content`: the manifest, if a rank has checked the sizes.
         """
-        content = manifest.load(storage, name)
-        manifest.check_sizes(storage, name, content)
+        content = content or _checked_manifest(storage, name)
         self._storage, self._name = storage, name
         self.path = storage.location(name)
         self.step: int = content["step"]
@@ -84,7 +53,11 @@ class Checkpoint:
         self._opened: dict[str, BinaryIO] = {}
         self._closing = ExitStack()
         weakref.finalize(self, self._closing.close)
-        self.arrays = _arrays(self.path, self._files)
+        self._files_of = files_by_kind(self._files)
+        self.arrays = _arrays(self.path, content, self._files_of)
+        self._arrays_of: dict[str, list[str]] = {kind: [] for kind in self._files_of}
+        for array in self.arrays:
+            self._arrays_of[array.partition("/")[0]].append(array)
         self.state = _read_state(storage, name)
 
     def names(self, kind: str) -> list[str]:
@@ -99,11 +72,12 @@ class Checkpoint:
         stored = self.arrays[name]
         wanted = whole(stored.shape) if slices is None else slices
         result = np.empty([cut.stop - cut.start for cut in wanted], np.dtype(stored.dtype).newbyteorder("<"))
-        for part in stored.parts:
+        for part in stored.parts_for(wanted):
             if (common := overlap(wanted, part.slices)) is not None:
                 into = result[moved(common, wanted) or ...]
-                with self._reading(part.file) as opened:
-                    position = self._tensors(part.file, opened)[part.key]
+                file = self._files_of[name.partition("/")[0]][part.file]
+                with self._reading(file) as opened:
+                    position = self._tensors(file, opened)[tensor_name(name, stored.shape, part.slices)]
                     read_box(opened, position, part.shape, moved(common, part.slices), into)
         return result.astype(stored.dtype, copy=False)
 
@@ -113,7 +87,7 @@ class Checkpoint:
             with self._reading(file) as opened:
                 if hashlib.file_digest(opened, "sha256").hexdigest() != entry.get("sha256"):  # type: ignore[arg-type]
                     raise CheckpointError(f"{self.path}: {file} is damaged: its SHA-256 differs from the manifest")
-                if "tensors" in entry:
+                if file.endswith(".safetensors"):
                     self._tensors(file, opened)
         return self
 
@@ -135,10 +109,23 @@ class Checkpoint:
         if file not in self._positions:
             opened.seek(0)
             try:
-                self._positions[file] = find_tensors(opened, self._files[file]["tensors"])
+                self._positions[file] = find_tensors(opened, self._listed(file))
             except ValueError as error:
                 raise CheckpointError(f"{self.path}: {file} {error}") from None
         return self._positions[file]
+
+    def _listed(self, file: str) -> dict[str, dict[str, Any]]:
+        """The dtype and shape of each tensor that the manifest places in a file."""
+        if "tensors" in self._files[file]:  # formats 1 and 2
+            return dict(self._files[file]["tensors"])
+        kind = kind_of(file)
+        number, arrays = self._files_of[kind].index(file), {name: self.arrays[name] for name in self._arrays_of[kind]}
+        parts = {stored: stored.parts_in(number) for stored in set(arrays.values())}
+        return {
+            tensor_name(name, stored.shape, part.slices): {"dtype": stored.dtype, "shape": [*part.shape]}
+            for name, stored in arrays.items()
+            for part in parts[stored]
+        }
 
 
 def verified(storage: Storage, name: str, comm: Communicator) -> Checkpoint:
@@ -147,7 +134,8 @@ def verified(storage: Storage, name: str, comm: Communicator) -> Checkpoint:
     Raises CheckpointError, the same on every rank, with the name of the damaged file and the reason.
     """
     ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
-    return ranks.each(lambda: Checkpoint(storage, name).verify(comm.rank, comm.size))
+    content = ranks.collect(lambda: None if comm.rank else _checked_manifest(storage, name))[0]
+    return ranks.each(lambda: Checkpoint(storage, name, content).verify(comm.rank, comm.size))
 
 
 def read(path: Path, comm: Communicator) -> Checkpoint:
@@ -169,24 +157,23 @@ def newest(storage: Storage, comm: Communicator) -> tuple[Checkpoint | None, lis
     return None, skipped
 
 
-def _arrays(path: Location, files: Mapping[str, Mapping[str, Any]]) -> dict[str, StoredArray]:
+def _checked_manifest(storage: Storage, name: str) -> dict[str, Any]:
+    content = manifest.load(storage, name)
+    manifest.check_sizes(storage, name, content)
+    return content
+
+
+def _arrays(path: Location, content: Mapping[str, Any], files_of: Mapping[str, list[str]]) -> dict[str, StoredArray]:
     """All arrays by name. Raises CheckpointError if a part of one is missing, or the manifest is inconsistent."""
-    arrays: dict[str, StoredArray] = {}
     try:
-        for file, entry in files.items():
-            for key, tensor in entry.get("tensors", {}).items():
-                name = f"{_NUMBER.sub('', file)}/{tensor.get('name', key)}"
-                shape = tuple(tensor.get("global_shape", tensor["shape"]))
-                starts = tensor.get("starts", [0] * len(shape))
-                box = tuple(slice(at, at + length) for at, length in zip(starts, tensor["shape"], strict=True))
-                code_of(tensor["dtype"])
-                arrays.setdefault(name, StoredArray(tensor["dtype"], shape)).parts.append(FilePart(box, file, key))
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        arrays = stored_arrays(content)
+        if any(stored.num_files > len(files_of[name.partition("/")[0]]) for name, stored in arrays.items()):
+            raise ValueError("a part has no file")
+    except (AttributeError, LookupError, OverflowError, TypeError, ValueError) as error:
         raise CheckpointError(f"{path}: {manifest.NAME} is damaged: it has no valid list of tensors") from error
     for name, stored in arrays.items():
-        found = sum(prod(part.shape) for part in stored.parts)
-        if found < prod(stored.shape):
-            raise CheckpointError(f"{path}: {name} has only {found:,} of {prod(stored.shape):,} elements")
+        if stored.num_stored < prod(stored.shape):
+            raise CheckpointError(f"{path}: {name} has only {stored.num_stored:,} of {prod(stored.shape):,} elements")
     return arrays
 
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.checkpoint.cuts import tensor_name
 from hpctrain.checkpoint.tensor_file import Values, num_bytes
 from hpctrain.comm.communicator import Communicator
 from hpctrain.layout.shards import Shard, share_out
@@ -82,8 +83,7 @@ def take_snapshot(comm: Communicator, held: Iterable[Held], weights: Collection[
     kinds: defaultdict[str, dict[str, Held]] = defaultdict(dict)
     held = [*held]
     for shard, values in _own_share(held, comm.rank):
-        kind, _, name = shard.name.partition("/")
-        kinds[kind][name if shard.is_whole else f"{name}[{_box(shard)}]"] = shard, values
+        kinds[shard.name.partition("/")[0]][tensor_name(shard.name, shard.global_shape, shard.slices)] = shard, values
     kinds_by_rank = comm.gather_objects([*kinds])
     files = {}
     for kind, tensors in kinds.items():
@@ -131,10 +131,6 @@ def _own_share(held: Iterable[Held], rank: int) -> Iterator[Held]:
                 first, *others = shard.slices
                 own = slice(first.start + cut.start, first.start + cut.stop)
                 yield replace(shard, slices=(own, *others)), _Rows(values, cut)
-
-
-def _box(shard: Shard) -> str:
-    return ", ".join(f"{cut.start}:{cut.stop}" for cut in shard.slices)
 
 
 def row_pieces(values: Values, most_bytes: int) -> Sequence[slice | EllipsisType]:

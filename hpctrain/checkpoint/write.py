@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.cuts import describe_file
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
 from hpctrain.checkpoint.storage import NewFile, Storage
 from hpctrain.checkpoint.tensor_file import encode_tensors
@@ -59,7 +59,7 @@ class WrittenFiles:
 
     Attributes:
         num_bytes: of the snapshot.
-        entries: its files, as in the manifest.
+        entries: its files, for `manifest.build`.
         not_finite: names of the weights that contain NaN, or infinities of both signs.
         failure: the first one.
     """
@@ -106,7 +106,7 @@ def write(draft: Draft, snapshot: CheckpointSnapshot) -> WrittenFiles:
 
 
 def _write_file(file: NewFile, tensors: Mapping[str, Held], weights: frozenset[str]) -> tuple[dict[str, Any], set[str]]:
-    """Returns its entry in the manifest, and the names of the weights that are not finite."""
+    """Returns its entry for the manifest, and the names of the weights that are not finite."""
     digest, length = hashlib.sha256(), 0
     sums = dict.fromkeys((key for key, (shard, _) in tensors.items() if shard.name in weights), 0.0)
 
@@ -119,6 +119,6 @@ def _write_file(file: NewFile, tensors: Mapping[str, Held], weights: frozenset[s
             file.write(content)
             digest.update(content)
             length += len(content)
-    described = {key: manifest.tensor_entry(shard, values.dtype.name) for key, (shard, values) in tensors.items()}
-    entry = {"bytes": length, "sha256": digest.hexdigest(), "tensors": described}
+    parts = describe_file((shard, values.dtype.name) for shard, values in tensors.values())
+    entry = {"bytes": length, "sha256": digest.hexdigest(), "parts": parts}
     return entry, {tensors[key][0].name for key, total in sums.items() if np.isnan(total)}

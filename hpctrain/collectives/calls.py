@@ -246,10 +246,10 @@ class RecordedCommunicator(MeteredCommunicator):
         with self._calls.setup("idle_barrier"):
             super().idle_barrier()
 
-    def gather_objects(self, value: T) -> list[T]:
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
         """Records the call."""
         with self._calls.setup("gather_objects"):
-            return super().gather_objects(value)
+            return super().gather_objects(value, root)
 
 
 class GroupRequest(Generic[T]):

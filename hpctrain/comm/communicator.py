@@ -167,8 +167,11 @@ class Communicator(Protocol):
         Raises CommunicationError if that rank has ended.
         """
 
-    def gather_objects(self, value: T) -> list[T]:
-        """Every rank's `value` in rank order, on every rank: for set-up, not for speed. All ranks."""
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
+        """Every rank's `value` in rank order, on every rank: for set-up, not for speed. All ranks.
+
+        With a `root`, only that rank receives them, and the others return an empty list.
+        """
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """One 1-D uint8 array for each rank of the group in memory that all of them can read and write, in rank order.

@@ -429,17 +429,24 @@ class MpiCommunicator:
         """MPI_Iprobe: any call of MPI makes progress on all transfers."""
         self._comm.Iprobe(awaited)
 
-    def gather_objects(self, value: T) -> list[T]:
-        """Pickled values, with MPI_Allgatherv; with a broadcast from each rank if they are long together."""
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
+        """Pickled values, with MPI_(All)Gatherv; with a broadcast from each rank if they are long together."""
         mine, lengths = pickle.dumps(value, pickle.HIGHEST_PROTOCOL), np.empty(self.size, np.int64)
         _meet(self._comm)
         lengths[self.rank] = len(mine)
         self._comm.Allgather(MPI.IN_PLACE, lengths)
         counts = lengths.tolist()
+        receives = root in (None, self.rank)
         if (total := sum(counts)) > MOST_BYTES:
-            return [self._broadcast_pickled(mine, count, root) for root, count in enumerate(counts)]
-        joined = memoryview(bytearray(total))
-        self._comm.Allgatherv(mine, [joined, counts, MPI.BYTE])
+            values = (self._broadcast_pickled(mine, count, source) for source, count in enumerate(counts))
+            return [received for received in values if receives]
+        joined = memoryview(bytearray(total if receives else 0))
+        if root is None:
+            self._comm.Allgatherv(mine, [joined, counts, MPI.BYTE])
+        else:
+            self._comm.Gatherv(mine, [joined, counts, MPI.BYTE] if receives else None, root)
+        if not receives:
+            return []
         return [pickle.loads(joined[end - count : end]) for count, end in zip(counts, accumulate(counts), strict=True)]
 
     def _broadcast_pickled(self, mine: bytes, num_bytes: int, root: int) -> Any:

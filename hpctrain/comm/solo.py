@@ -103,7 +103,7 @@ class Solo:
     def progress(self, awaited: int) -> None:
         """Does nothing."""
 
-    def gather_objects(self, value: T) -> list[T]:
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
         """A list with this value."""
         return [value]
 

@@ -167,9 +167,9 @@ class MeteredCommunicator:
         """Not counted."""
         self._comm.progress(awaited)
 
-    def gather_objects(self, value: T) -> list[T]:
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
         """Not counted, because it is only used for set-up."""
-        return self._comm.gather_objects(value)
+        return self._comm.gather_objects(value, root)
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """Not counted: nothing is sent."""

@@ -199,7 +199,7 @@ class ThreadsCommunicator:
     def progress(self, awaited: int) -> None:
         """Every thread brings its own on."""
 
-    def gather_objects(self, value: T) -> list[T]:
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
         self._num_calls += 1
         places = [(self._name, self._num_calls, rank) for rank in range(self.size)]
         board, world = self._world.board, self._world
@@ -209,7 +209,7 @@ class ThreadsCommunicator:
                 world.awake[member].notify_all()
             me = self._members[self.rank]
             world.wait(me, lambda: all(place in board for place in places), f"rank {self.rank} waits for all")
-            return [board[place] for place in places]
+            return [board[place] for place in places if root in (None, self.rank)]
 
     def barrier(self) -> None:
         self.gather_objects(None)

@@ -124,11 +124,12 @@ class LocalCommunicator:
         """Makes progress on all messages of this rank."""
         self._mailbox.progress_for(self._member(awaited))
 
-    def gather_objects(self, value: T) -> list[T]:
-        """Each rank sends its pickled value to every other rank."""
+    def gather_objects(self, value: T, root: int | None = None) -> list[T]:
+        """Each rank sends its pickled value to every rank, or to `root`."""
         pickled = memoryview(pickle.dumps(value))
-        sends = [self._send(pickled, dest, _GATHER_TAG) for dest in range(self.size)]
-        receives = [self._receive(None, source, _GATHER_TAG) for source in range(self.size)]
+        sends = [self._send(pickled, dest, _GATHER_TAG) for dest in range(self.size) if root in (None, dest)]
+        sources = range(self.size if root in (None, self.rank) else 0)
+        receives = [self._receive(None, source, _GATHER_TAG) for source in sources]
         for receive in receives:
             self._mailbox.wait(receive)
         for send in sends:

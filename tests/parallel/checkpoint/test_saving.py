@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.trainers import trainer_of
 
+from hpctrain.collectives.group import Group
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.job.load import load_job
 from hpctrain.launch.world import World
@@ -70,3 +72,13 @@ def test_weights_that_are_not_finite_replace_no_checkpoint(
     with pytest.raises(NonFiniteLossError, match=r"after step 3 the weights \S+ are not finite.* earlier checkpoint"):
         trainer._save()
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000002"]
+
+
+@pytest.mark.parametrize("most_bytes", [2**30, 64])
+def test_descriptions_reach_only_the_root(group: Group, monkeypatch: pytest.MonkeyPatch, most_bytes: int) -> None:
+    """Also if they are too long for one call of MPI."""
+    if mpi := sys.modules.get("hpctrain.comm.mpi"):
+        monkeypatch.setattr(mpi, "MOST_BYTES", most_bytes)
+    texts = ["x" * 100 * rank for rank in range(group.size)]
+    for root in range(group.size):
+        assert group.comm.gather_objects(texts[group.rank], root) == (texts if group.rank == root else [])

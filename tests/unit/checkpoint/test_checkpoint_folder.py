@@ -207,6 +207,13 @@ MALFORMED: dict[str, Callable[[dict[str, Any]], Any]] = {
     "no files": lambda content: content.pop("files"),
     "no state": lambda content: content["files"].pop("state.json") and content["files"].update({"state.json": 3}),
     "no bytes": lambda content: content["files"]["state.json"].pop("bytes"),
+    "no cuts": lambda content: content.pop("cuts"),
+    "an unknown cut": lambda content: content["arrays"].update({"model/0.bias": -1}),
+    "an unknown kind": lambda content: content["arrays"].update({"other/0.bias": 0}),
+    "no parts": lambda content: content["cuts"][0].update(parts=[]),
+    "a part without a file": lambda content: content["cuts"][0]["parts"].append([1, 0, 3, 0, 5]),
+    "a part outside": lambda content: content["cuts"][0].update(parts=[[0, 1, 4, 0, 5]]),
+    "a huge part": lambda content: content["cuts"][0].update(parts=[[0, 0, 2**70, 0, 5]]),
     "no digest": lambda content: content["files"]["state.json"].pop("sha256"),
 }
 
@@ -252,15 +259,15 @@ def test_deep_json_is_told(tmp_path: Path, name: str) -> None:
 def test_a_format_of_the_future_is_told_as_such(tmp_path: Path) -> None:
     path = write(tmp_path, 1, shards(), STATE)
     content = json.loads((path / "manifest.json").read_text())
-    (path / "manifest.json").write_text(json.dumps({**content, "format": 3}))
-    with pytest.raises(CheckpointError, match=r"manifest.json has format 3, but this .* reads formats 1 and 2"):
+    (path / "manifest.json").write_text(json.dumps({**content, "format": 4}))
+    with pytest.raises(CheckpointError, match=r"manifest.json has format 4, but this .* reads formats 1 to 3"):
         read(path)
 
 
 def test_tensors_that_are_not_the_manifests_are_refused(tmp_path: Path) -> None:
     """Files and checksums that agree, of another tensor: the manifest's own list of tensors decides."""
     path = write(tmp_path, 1, shards(), STATE)
-    rewritten(path, lambda content: content["files"]["model.safetensors"]["tensors"]["0.weight"].update(shape=[5, 3]))
+    rewritten(path, lambda content: content["cuts"][0].update(shape=[5, 3], parts=[[0, 0, 5, 0, 3]]))
     with pytest.raises(
         CheckpointError, match=r"model.safetensors contains tensors .*\[3, 5\].* manifest lists .*\[5, 3\]"
     ):
