@@ -45,17 +45,21 @@ setup(
             "array-api-strict",
             "build",
             "expecttest",  # which torch's own tests import
+            "flask-cors",  # this, moto, py-partiql-parser and s3fs: S3 on loopback
             "fsspec",
             "hypothesis",
             "markdown-it-py",
+            "moto",
             "mypy",
             "pandas",
             "pre-commit",
+            "py-partiql-parser",
             "pytest>=8.3",
             "pytest-mpi>=0.6",
             "pytest-xdist>=3.9",  # earlier ones do not see the groups of pytest 9.2
             "requests",
             "ruff",
+            "s3fs>=2024.6",
             "scikit-learn",
             "setuptools>=77",
             "tensorboard",
