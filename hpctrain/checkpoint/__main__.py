@@ -1,4 +1,4 @@
-"""`python -m hpctrain.checkpoint list|verify|show|export PATH`: inspect checkpoints, and export the weights of one."""
+"""`python -m hpctrain.checkpoint list|verify|show|prune|restore|export`: the commands for checkpoints."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code."""
     parser = ArgumentParser(
         "python -m hpctrain.checkpoint",
-        description="List, verify and show the checkpoints of a run, and export the weights of one.",
+        description="List, verify, show, prune and restore the checkpoints of a run, and export the weights of one.",
         epilog=_EPILOG,
         formatter_class=RawDescriptionHelpFormatter,
     )
@@ -39,9 +39,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         (_list, "list the checkpoints, and whether they are complete"),
         (_verify, "read every byte, and compare it with the checksums"),
         (_show, "show the step, the settings and each array of a checkpoint"),
+        (_prune, "remove old checkpoints of a run, also while it trains"),
+        (_restore, "bring a run directory back from the place of checkpoint.backup"),
         (_export, "write the weights to one safetensors file for plain torch, or to a folder for transformers"),
     ):
         its = commands.add_parser(command.__name__.removeprefix("_"), help=words, description=f"{words}.".capitalize())
+        if command is _restore:
+            its.add_argument("backup", metavar="BACKUP", help="the folder or URL of checkpoint.backup")
         its.add_argument("path", metavar="PATH", type=Path)
         its.set_defaults(command=command)
     its.add_argument("file", metavar="FILE", type=Path, help="output file, e.g. model.safetensors, or folder")
@@ -55,6 +59,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
     its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
     its.add_argument("--name", default="", help="of the model in run.track(), if a script has several")
+    prune, restore = commands.choices["prune"], commands.choices["restore"]
+    prune.add_argument("--keep", type=int, required=True, metavar="N", help="the newest N whole ones, and the best")
+    prune.add_argument("--dry-run", action="store_true", help="only say what would be removed")
+    restore.add_argument("--run", default="", metavar="FOLDER", help="in BACKUP; default: that of the last run in PATH")
+    restore.add_argument("--step", type=int, help="default: the newest whole copy")
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
@@ -108,6 +117,20 @@ def _show(given: Namespace) -> int:
         for name, its in checkpoint.arrays.items()
     ]
     _print_table(("array", "dtype", "shape", "bytes", "parts"), rows, numbers=(3, 4))
+    return 0
+
+
+def _prune(given: Namespace) -> int:
+    from hpctrain.backup.commands import prune_run
+
+    prune_run(given.path, given.keep, is_dry_run=given.dry_run)
+    return 0
+
+
+def _restore(given: Namespace) -> int:
+    from hpctrain.backup.commands import restore_run
+
+    restore_run(given.backup, given.path, given.run, given.step)
     return 0
 
 

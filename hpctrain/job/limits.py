@@ -86,6 +86,7 @@ SETTINGS: Mapping[str, float] = {
     "checkpoint.every_minutes": inf,
     "checkpoint.snapshot_seconds": inf,
     "checkpoint.keep": ANY,
+    "checkpoint.backup_keep": ANY,
 }
 """The largest value of each setting whose type has none; of a list or a table, that of each entry."""
 

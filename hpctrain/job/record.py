@@ -69,10 +69,13 @@ def script_record(tables: Mapping[str, Any], command: Sequence[str]) -> dict[str
     return {"format": FORMAT, "origin": origin, **tables}
 
 
-def read_record(path: Path) -> JobRecord:
-    """Raises DataError if the file cannot be read or is damaged, and SettingsError if it has a newer format."""
+def read_record(path: Path, text: str = "") -> JobRecord:
+    """Raises DataError if the file cannot be read or is damaged, and SettingsError if it has a newer format.
+
+    `text`: stands for the content of the file.
+    """
     try:
-        content = json.loads(path.read_bytes())
+        content = json.loads(text or path.read_bytes())
     except OSError as error:
         raise DataError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:

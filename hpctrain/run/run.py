@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import isnan
 from os import PathLike, fspath
 from pathlib import Path
@@ -41,6 +41,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run.backup import RunBackup
 from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_checkpoint
 from hpctrain.run.device import describe_device, use_torch_device
 from hpctrain.run.gpu import Gpu, use_gpu
@@ -126,6 +127,7 @@ class Run:
         self.final: dict[str, float] = {}
         self.summary: dict[str, Any] = {}
         self.wants_checkpoint = self.wants_end = False
+        self._backup: RunBackup | None = None
         self._gpu: Gpu | None = None
         self._device_path = ""
         self._is_script = True
@@ -161,7 +163,12 @@ class Run:
         world, resume, memory = self.world, self.settings.run.resume, None
         if (files := supervision()) and (folder := files.snapshots()):
             memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]))
-        checkpoint, notes = self.saver.find(resume, lambda: find_checkpoint(resume, self.run_dir, world.comm), memory)
+        on_disk = partial(find_checkpoint, resume, self.run_dir, world.comm)
+        find = partial(self.saver.find, resume, on_disk, memory)
+        if self.settings.checkpoint.backup:
+            self._backup = RunBackup(self.settings, self.run_dir, world.comm, self.note, self.warn)
+            self._until_the_end.callback(self._backup.close)
+        checkpoint, notes = self._backup.open(find) if self._backup else find()
         self._notes += notes
         return checkpoint
 
@@ -547,6 +554,8 @@ class Run:
         self.report(lambda reporter: reporter.on_end(summary))
         if group.rank == 0:
             last()
+        if self._backup and status == "completed":  # a stopped run catches up at its next start
+            self._backup.finish(lambda: bool(self.stop_request))
         group.comm.idle_barrier()
         log.info("%s after step %d", status, self.num_steps)
 

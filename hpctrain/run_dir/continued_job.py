@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +17,9 @@ from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.url import has_hidden_credentials, without_credentials
 
+BackedUpRecord = Callable[[Run, str], JobRecord | None]
+"""Finds the record of a run that has lost its checkpoints, in this place of backups."""
+
 
 @dataclass(frozen=True)
 class LoadedJob:
@@ -28,7 +31,12 @@ class LoadedJob:
 
 
 def load_continued(
-    path: str | Path | None, overrides: Sequence[str], num_ranks: int | None = None, *, by_mpi: bool = False
+    path: str | Path | None,
+    overrides: Sequence[str],
+    num_ranks: int | None = None,
+    *,
+    by_mpi: bool = False,
+    from_backup: BackedUpRecord | None = None,
 ) -> LoadedJob:
     """As `load_job`, with the recorded settings of the run that `run.resume` continues. Raises InputError.
 
@@ -36,8 +44,12 @@ def load_continued(
     """
     path = None if path is None else Path(path)
     plain = JobSource(path, overrides)
-    run = validate(plain)[0].run
+    given = validate(plain)[0]
+    run = given.run
     record = _record(run)
+    if record is None and from_backup and (place := _place_of_backup(given, plain)):
+        record = from_backup(run, place)
+        record = record and with_present_paths(record)
     if record is None:
         return LoadedJob(job_of(plain))
     if record.script:
@@ -51,8 +63,7 @@ def load_continued(
     size = num_ranks or (None if by_mpi or not isinstance(local_ranks, int) else local_ranks or 1)
     source = inherit(path, overrides, record, num_ranks=size, without=without)
     for name, value in source.inherited.items():
-        if isinstance(value, str) and has_hidden_credentials(value):
-            raise SettingsError(f"{record.path} records {name} without its credentials, as {value}: give it again")
+        _check_has_credentials(record.path, name, value)
     job = job_of(source)
     return LoadedJob(job, record, _notes(source, job, record))
 
@@ -89,6 +100,23 @@ def _record(run: Run) -> JobRecord | None:
         if earlier.checkpoints != folder:
             return None
     return with_present_paths(read_record(earlier.job)) if earlier.job.exists() else None
+
+
+def _place_of_backup(given: Job, source: JobSource) -> str:
+    """Where `run.resume=auto` has to look for lost checkpoints; empty if nowhere."""
+    earlier = RunDir.named(given.run)
+    if given.run.resume != "auto" or (earlier and earlier.has_checkpoint):
+        return ""
+    if "checkpoint.backup" in source.given or not (earlier and earlier.backup.exists() and earlier.job.exists()):
+        return given.checkpoint.backup
+    place = str(read_record(earlier.job).settings.get("checkpoint.backup", ""))
+    _check_has_credentials(earlier.job, "checkpoint.backup", place)
+    return place
+
+
+def _check_has_credentials(record: Path, name: str, value: object) -> None:
+    if isinstance(value, str) and has_hidden_credentials(value):
+        raise SettingsError(f"{record} records {name} without its credentials, as {value}: give it again")
 
 
 def _notes(source: JobSource, job: Job, record: JobRecord) -> tuple[str, ...]:

@@ -9,6 +9,7 @@
       metrics.jsonl     one JSON object for each logged step
       summary.json      status and results
       restarts.json     the failures that a supervisor has recovered from
+      backup.json       the folder of this run in the store of checkpoint.backup
       steps.npz         seconds of the last steps of every rank, by section
       curves.png        loss and accuracy
       pipeline.png      which stage of a pipeline computed what at which time
@@ -133,6 +134,16 @@ class RunDir:
     def supervised(self) -> Path:
         """An empty file that is there while a supervisor would start the run again."""
         return self.path / ".supervised"
+
+    @property
+    def backup(self) -> Path:
+        """See `backup/identity.py`."""
+        return self.path / "backup.json"
+
+    @property
+    def backed_up(self) -> tuple[Path, ...]:
+        """The files that a backup takes along, besides the checkpoints and job.json."""
+        return self.environment, self.preparation, self.begin, self.metrics, self.summary, self.restarts
 
     @property
     def steps(self) -> Path:

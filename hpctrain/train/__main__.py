@@ -121,6 +121,7 @@ def _start_ranks(size: int, launcher: Launcher) -> int:
 
 
 def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
+    from hpctrain.backup.restore import backed_up_record
     from hpctrain.launch.supervision import restart_settings
     from hpctrain.run.reporters.exports import check_installed
     from hpctrain.run_dir.continued_job import load_continued
@@ -132,6 +133,7 @@ def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainE
             [*request.overrides, *restart_settings()],
             launcher.size if launcher.launched else None,
             by_mpi=by_mpi,
+            from_backup=backed_up_record,
         )
         if launcher.rank == 0:  # only rank 0 writes metrics
             check_installed(loaded.job.run.metrics_to)

@@ -8,6 +8,7 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
+from hpctrain.backup.restore import backed_up_record
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
@@ -85,12 +86,12 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
     overrides = [f"task.factory={module}:{kind.__name__}", *name, *request.overrides]
     if joined() is None:  # these settings only have an effect in the first call
-        comm = load_continued(request.job, overrides).job.comm
+        comm = load_continued(request.job, overrides, from_backup=backed_up_record).job.comm
         init(comm.tuning_file, device_path=comm.device_path, thread_level=comm.thread_level)
     world = joined_world()
 
     def load() -> LoadedJob:
-        loaded = load_continued(request.job, overrides, world.group.size, by_mpi=True)
+        loaded = load_continued(request.job, overrides, world.group.size, by_mpi=True, from_backup=backed_up_record)
         check_installed(loaded.job.run.metrics_to)
         if loaded.job.run.local_ranks or loaded.job.run.stage != "none":
             raise SettingsError(

@@ -37,6 +37,7 @@ MAY_IMPORT = {
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
+    "backup": {"job", "data", "checkpoint", "run_dir", "launch"},
     "doctor": {"arrays", "comm", "collectives", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
     "parallel": {
@@ -62,7 +63,7 @@ MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained"}}  # for export --format pretrained
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup"}}  # for export, prune and restore
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.

@@ -7,7 +7,7 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import PurePosixPath
@@ -15,9 +15,9 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 
+from hpctrain.data.sources.file_system import NO_RANGES, as_os_error, connect
 from hpctrain.data.sources.retries import Retries
-from hpctrain.data.sources.transient import CutShortError, as_transient, hdfs_exception, is_transient_status
-from hpctrain.errors import EnvironmentProblem, HpctrainError
+from hpctrain.data.sources.transient import CutShortError, as_transient
 from hpctrain.url import secret_words, without_credentials
 
 T = TypeVar("T")
@@ -25,7 +25,6 @@ T = TypeVar("T")
 _AHEAD_BYTES = 16 * 2**10  # additional bytes of each request, because headers are read in small pieces
 _BUFFER_BYTES = 8 * 2**10  # from Python 3.14 the default is 128 KiB, which each small read would fetch
 _GAP_BYTES = 64 * 2**10  # ranges closer than this are read together: a request costs more than these bytes
-_NO_RANGES = "its server does not support HTTP range requests: copy the file, or use another server"
 _MOST_BYTES = 64 * 2**20  # maximum size of a request, so that several run in parallel
 
 
@@ -58,19 +57,8 @@ class RemotePath:
 
         Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol.
         """
-        shown, hidden, retries = without_credentials(url), secret_words(url), Retries.current()
-        try:
-            with _as_os_error(hidden):
-                connect = partial(_file_system, url, retries.timeout_seconds)
-                # Only a chain is opened with a request, such as for the directory of an archive.
-                system, path = retries.run(connect, shown) if "::" in url else connect()
-        except ImportError as error:
-            missing = error.__cause__ if isinstance(error.__cause__, ImportError) else error
-            package = (missing.name or "").partition(".")[0] or "fsspec"
-            raise EnvironmentProblem(
-                f"{shown} needs the package {package}, which cannot be imported; install it with: pip install {package}"
-            ) from None
-        return cls(system, path, shown, hidden, retries)
+        retries = Retries.current()
+        return cls(*connect(url, retries), without_credentials(url), secret_words(url), retries)
 
     def __str__(self) -> str:
         return self.shown
@@ -171,7 +159,7 @@ class RemotePath:
 
     def request(self, call: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
         """The result of a call of the file system; see `Retries.run`."""
-        with _as_os_error(self.hidden):
+        with as_os_error(self.hidden):
             return self.retries.run(call, self.shown, progress)
 
     def _whole(self) -> bytes:
@@ -208,7 +196,7 @@ class RemotePath:
             elif len(answer) == stop - start:
                 contents[start, stop] = answer
             else:
-                errors.append(CutShortError() if len(answer) < stop - start else OSError(_NO_RANGES))
+                errors.append(CutShortError() if len(answer) < stop - start else OSError(NO_RANGES))
         if errors:
             raise max(errors, key=_seconds_until_gone)
 
@@ -297,7 +285,7 @@ class _RemoteFile(io.RawIOBase):
             self._file.seek(self._position)
             content: bytes = self._file.read(num_bytes)
             if len(content) != num_bytes:
-                raise CutShortError if len(content) < num_bytes else OSError(_NO_RANGES)
+                raise CutShortError if len(content) < num_bytes else OSError(NO_RANGES)
         except Exception:
             self._forget()
             raise
@@ -310,52 +298,6 @@ class _RemoteFile(io.RawIOBase):
                 file.close()
 
 
-def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
-    """The fsspec file system of a URL, and the path in it. Clients of other stores have timeouts of their own."""
-    import fsspec
-
-    store = url.rpartition("::")[2]
-    protocol, options = store.partition("://")[0], {}
-    if protocol in ("http", "https"):
-        fsspec.get_filesystem_class(protocol)  # names a missing package
-        import aiohttp
-
-        # By default aiohttp ends every request after 5 minutes, however well it goes.
-        timeout = aiohttp.ClientTimeout(sock_connect=timeout_seconds, sock_read=timeout_seconds)
-        options = {protocol: {"timeout": timeout}}
-    elif protocol.lower() == "webhdfs":
-        session = fsspec.url_to_fs(store)[0].session  # fsspec uses this instance again, also in a chain
-        session.request = partial(type(session).request, session, timeout=timeout_seconds)
-        if _check_webhdfs not in session.hooks["response"]:
-            session.hooks["response"].append(_check_webhdfs)
-    system, path = fsspec.url_to_fs(url, **options)
-    return system, path
-
-
-def _check_webhdfs(response: Any, **_: Any) -> None:
-    """Raise for errors that fsspec reports without their status; that of a data node it would return as data."""
-    if "op=OPEN" in response.url or is_transient_status(response.status_code) or hdfs_exception(response):
-        response.raise_for_status()
-
-
 def _seconds_until_gone(error: BaseException) -> float:
     transient = as_transient(error, has_answered=True)
     return transient.retry_after if transient else float("inf")
-
-
-@contextmanager
-def _as_os_error(hidden: tuple[str, ...]) -> Iterator[None]:
-    """Context for fsspec, whose file systems raise errors of their own libraries, including the original URLs, or
-    `hidden` words of them.
-    """
-    try:
-        yield
-    except (ImportError, HpctrainError):
-        raise
-    except Exception as error:
-        reason = without_credentials(" ".join(str(error).split()) or type(error).__name__)
-        for word in hidden:
-            reason = reason.replace(word, "***")
-        if "range requests" in reason:  # fsspec continues with advice for its own API
-            reason = _NO_RANGES
-        raise (FileNotFoundError if isinstance(error, FileNotFoundError) else OSError)(reason) from None

@@ -36,12 +36,14 @@ class Retries:
         timeout_seconds: silence of an HTTP or WebHDFS server after which a request has failed.
         is_asked_to_stop: if it returns True, no request is repeated.
         expect_delay: called with the seconds for which this rank may now have to wait for the store.
+        limit_name: what messages call `limit`.
     """
 
     limit: int = 7
     timeout_seconds: float = 30.0
     is_asked_to_stop: Callable[[], bool] = lambda: False
     expect_delay: Callable[[float], None] = lambda seconds: None
+    limit_name: str = "data.retries"
     _has_answered: bool = field(default=False, init=False)
     _cancelled: threading.Event = field(default_factory=threading.Event, init=False)
     # Not the module's generator, which the user's model may use and seed.
@@ -94,7 +96,7 @@ class Retries:
     def _wait(self, transient: Transient, num_failures: int, shown: str) -> str:
         """Wait until the next request is due; returns why there is none, or ""."""
         if num_failures > self.limit:
-            return f"data.retries is {self.limit}"
+            return f"{self.limit_name} is {self.limit}"
         if transient.retry_after > LONGEST_WAIT_SECONDS:
             return f"its server asks to wait for {transient.retry_after:,.0f} s"
         backoff = min(FIRST_WAIT_SECONDS * 2 ** min(num_failures - 1, 30), _LONGEST_BACKOFF_SECONDS)

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from os.path import abspath, expanduser
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, PlainSerializer, model_validator
 
 from hpctrain.job.sections.section import Section, Words
+from hpctrain.url import is_url, without_credentials
+
+
+def _absolute(place: str) -> str:
+    """A run that is continued from another directory keeps its backup."""
+    place = place.removeprefix("file://")
+    return place if not place or is_url(place) else abspath(expanduser(place))
 
 
 class Checkpoint(Section):
@@ -28,6 +36,10 @@ class Checkpoint(Section):
     best_mode: Literal["auto", "min", "max"] = Field(
         "auto", description="keep_best: whether less or more is better; auto: by the name of the metric"
     )
+    backup: Annotated[str, AfterValidator(_absolute), PlainSerializer(without_credentials)] = Field(
+        "", description="a folder or an fsspec URL for verified copies, to which run.resume=auto falls back"
+    )
+    backup_keep: int = Field(3, ge=1, description="backup: number of newest copies to keep, besides the best")
 
     @model_validator(mode="before")
     @classmethod

@@ -1,0 +1,74 @@
+"""`hpctrain checkpoint prune` and `restore`, which may run beside a job."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from hpctrain.backup.identity import all_folders
+from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restore, searching
+from hpctrain.backup.store import BackupStore
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.best import kept_names
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.errors import CheckpointError, InputError
+from hpctrain.job.settings import Run
+from hpctrain.launch.directory_lock import hold
+from hpctrain.printable import say
+from hpctrain.run_dir.run_dir import RunDir
+
+
+def prune_run(path: Path, keep: int, *, is_dry_run: bool) -> None:
+    """Remove the checkpoints that are older than `keep` verified ones, except the best. Raises HpctrainError."""
+    if keep < 1:
+        raise InputError(f"--keep is {keep}, but must be at least 1")
+    folder = Folder(RunDir(path).checkpoints if RunDir(path).checkpoints.is_dir() else path)
+    names = [name for name in manifest.newest_first(folder) if not name.startswith(".")]
+    if not names:
+        raise InputError(f"there is no checkpoint in {path}: name a run directory, or its folder of checkpoints")
+    num_whole = 0
+    for name in names:
+        if num_whole < keep:
+            try:
+                Checkpoint(folder, name).verify()
+                num_whole += 1
+                say(f"kept {name}")
+            except CheckpointError as error:
+                say(f"not counted: {error}")
+        elif name in kept_names(folder.path):
+            say(f"kept {name}, the best")
+        elif is_dry_run:
+            say(f"would remove {name}")
+        else:
+            _remove(folder.location(name))
+            say(f"removed {name}")
+
+
+def _remove(path: Path) -> None:
+    """`Folder.remove` is for the writer: it would also delete the draft of a running job."""
+    try:
+        with suppress(FileNotFoundError):  # the job was faster
+            hidden = path.rename(path.with_name(f".{path.name}.{secrets.token_hex(4)}.partial"))
+            shutil.rmtree(hidden, ignore_errors=True)
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be removed: {error.strerror}") from None
+
+
+def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
+    """Restore the run directory `path` from its own backup, or from that in `folder`. Raises HpctrainError."""
+    store, run_dir = BackupStore(place.removeprefix("file://")), RunDir(path)
+    with searching(store):
+        found = backup_in(store, folder.strip("/")) if folder else find_backup(store, run_dir)
+        if found is None:
+            others = [other for other in all_folders(store) if backup_in(store, other)]
+            advice = f": choose one with --run: {', '.join(others)}" if others else ", nor of any other run"
+            raise InputError(f"{store.shown} has no backup of {folder or path}{advice}")
+    RunDir.open(Run.model_validate({"dir": str(path)}))
+    with hold(path, "restore into another directory, with --run"):
+        if run_dir.has_checkpoint and not is_backup_of(found, run_dir):
+            raise InputError(f"{path} holds checkpoints of another run than {found}: restore into a new directory")
+        for note in restore(found, run_dir, step):
+            say(note)

@@ -1,0 +1,153 @@
+"""`Uploader`: brings the backup of a run up to date with its directory."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from hpctrain.backup.identity import BackupIdentity
+from hpctrain.backup.index import COPY_FOLDER, BackupCopy, BackupIndex, read_index, write_index
+from hpctrain.backup.store import BackupStore
+from hpctrain.checkpoint import best, manifest
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.errors import CheckpointError
+from hpctrain.run_dir.run_dir import RunDir
+
+_PINS = ".backup-"
+
+
+class Uploader:
+    """For the process that holds the lock of the run directory. Methods raise OSError and HpctrainError."""
+
+    def __init__(
+        self, store: BackupStore, run_dir: RunDir, identity: BackupIdentity, keep: int, warn: Callable[[str], None]
+    ) -> None:
+        self.store, self.run_dir, self.identity = store, run_dir, identity
+        self._keep, self._warn = keep, warn
+
+    def register(self) -> None:
+        """Show that the store can be written and read, and note that in the run directory."""
+        write_index(self.store, self.identity.folder, self._index())
+        self.identity = replace(self.identity, place=self.store.shown)
+        self.identity.write(self.run_dir)
+
+    def remove_pins(self) -> None:
+        """Those of a copy that was interrupted."""
+        for pins in self.run_dir.path.glob(f"{_PINS}*"):
+            shutil.rmtree(pins, ignore_errors=True)
+
+    def update(self) -> str:
+        """Copy the newest whole checkpoint and the best, unless that is done, and remove old copies.
+
+        Returns the name of the newest copy; "" if there is none.
+        """
+        run_dir, index = self.run_dir, self._index()
+        if index.checkpoints:  # without, the others may be all that a lost index has left
+            self._remove_others(index)
+        with TemporaryDirectory(prefix=_PINS, dir=run_dir.path, ignore_cleanup_errors=True) as pins:
+            best_text = _text(run_dir.checkpoints / best.NAME)
+            if best_text:
+                Path(pins, best.NAME).write_text(best_text, "utf-8")
+            best_names = sorted(best.kept_names(Path(pins)))
+            copies = self._copy_checkpoints(Folder(Path(pins)), best_names, index.checkpoints)
+        if not copies:
+            return ""
+        kept = [copy for place, copy in enumerate(copies) if place < self._keep or copy.name in best_names]
+        run_files = self._upload("run", filter(Path.is_file, run_dir.backed_up))
+        index = BackupIndex("", kept, run_files, _text(run_dir.job) or index.job, best_text, best_names)
+        write_index(self.store, self.identity.folder, index)
+        self._remove_others(index)
+        with suppress(OSError):
+            os.utime(run_dir.backup)  # scratch file systems purge files by their age
+        return kept[0].name
+
+    def _index(self) -> BackupIndex:
+        try:
+            if index := read_index(self.store, self.identity.folder):
+                return index
+        except CheckpointError as error:
+            self._warn(f"{error}: the backup is made anew")
+        return BackupIndex(self.identity.restored_from)
+
+    def _copy_checkpoints(self, pins: Folder, best_names: list[str], copies: list[BackupCopy]) -> list[BackupCopy]:
+        """`copies` with the new ones, newest first."""
+        pinned_best = [name for name in best_names if self._pin(name, pins)]
+        for name in manifest.newest_first(self.run_dir.storage):
+            if (name in pinned_best or self._pin(name, pins)) and (copy := self._copy(name, pins, copies)):
+                if copy not in copies:
+                    copies = [copy, *(other for other in copies if other.name != name)]
+                break
+        for name in pinned_best:
+            if (copy := self._copy(name, pins, copies)) and copy not in copies:
+                copies = [*(other for other in copies if other.name != name), copy]
+        return copies
+
+    def _pin(self, name: str, pins: Folder) -> bool:
+        """Hard links keep the files of a checkpoint while it is pruned or replaced. False if it is gone already."""
+        if name.startswith("."):  # moved aside for a new one
+            return False
+        pins.location(name).mkdir(exist_ok=True)
+        try:
+            for file in self.run_dir.storage.sizes(name):
+                source, pin = self.run_dir.checkpoints / name / file, pins.location(name) / file
+                try:
+                    os.link(source, pin)
+                except OSError:  # not every file system has them
+                    shutil.copyfile(source, pin)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def _copy(self, name: str, pins: Folder, copies: list[BackupCopy]) -> BackupCopy | None:
+        """The copy of a checkpoint, which may be one of `copies`; None if the checkpoint is damaged."""
+        path = pins.location(name)
+        try:
+            sha256 = hashlib.sha256((path / manifest.NAME).read_bytes()).hexdigest()
+            for copy in copies:
+                if (copy.name, copy.files.get(manifest.NAME)) == (name, sha256) and self._exists(copy):
+                    return copy
+            Checkpoint(pins, name).verify()
+        except (CheckpointError, FileNotFoundError) as error:
+            self._warn(f"not backed up: {error}".replace(str(pins.path), str(self.run_dir.checkpoints)))
+            return None
+        return self._upload(name, sorted(path.iterdir()))
+
+    def _exists(self, copy: BackupCopy) -> bool:
+        return {*copy.files} <= {*self.store.names(f"{self.identity.folder}/{copy.folder}")}
+
+    def _upload(self, name: str, paths: Iterable[Path]) -> BackupCopy:
+        folder, files = f"{name}.{secrets.token_hex(4)}", {}
+        try:
+            for path in paths:
+                with path.open("rb") as source:
+                    files[path.name] = self.store.upload(source, f"{self.identity.folder}/{folder}/{path.name}")
+        except (OSError, CheckpointError):
+            with suppress(OSError):
+                self.store.remove(f"{self.identity.folder}/{folder}")
+            raise
+        return BackupCopy(folder, files)
+
+    def _remove_others(self, index: BackupIndex) -> None:
+        """Old and half-made copies. A store that forbids it still gets new ones."""
+        named = {copy.folder for copy in (*index.checkpoints, index.run_files) if copy}
+        try:
+            for name in self.store.names(self.identity.folder):
+                if COPY_FOLDER.fullmatch(name) and name not in named:
+                    self.store.remove(f"{self.identity.folder}/{name}")
+        except OSError as error:
+            self._warn(f"old copies in {self.store.shown} cannot be removed: {error.strerror or error}")
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text("utf-8")
+    except FileNotFoundError:
+        return ""

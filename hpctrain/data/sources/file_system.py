@@ -1,0 +1,81 @@
+"""The fsspec file system of a URL, and its errors without credentials. It loads no NumPy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from hpctrain.data.sources.retries import Retries
+from hpctrain.data.sources.transient import hdfs_exception, is_transient_status
+from hpctrain.errors import EnvironmentProblem, HpctrainError
+from hpctrain.url import secret_words, without_credentials
+
+NO_RANGES = "its server does not support HTTP range requests: copy the file, or use another server"
+
+
+def connect(url: str, retries: Retries) -> tuple[Any, str]:
+    """The file system of a URL, and the path in it.
+
+    Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol.
+    """
+    shown = without_credentials(url)
+    try:
+        with as_os_error(secret_words(url)):
+            attempt = partial(_file_system, url, retries.timeout_seconds)
+            # These are opened with a request: for the directory of an archive, or to log in.
+            makes_request = "::" in url or url.startswith(("ftp:", "sftp:", "ssh:", "smb:"))
+            return retries.run(attempt, shown) if makes_request else attempt()
+    except ImportError as error:
+        missing = error.__cause__ if isinstance(error.__cause__, ImportError) else error
+        package = (missing.name or "").partition(".")[0] or "fsspec"
+        raise EnvironmentProblem(
+            f"{shown} needs the package {package}, which cannot be imported; install it with: pip install {package}"
+        ) from None
+
+
+def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
+    """Clients of stores other than HTTP and WebHDFS have timeouts of their own."""
+    import fsspec
+
+    store = url.rpartition("::")[2]
+    protocol, options = store.partition("://")[0], {}
+    if protocol in ("http", "https"):
+        fsspec.get_filesystem_class(protocol)  # names a missing package
+        import aiohttp
+
+        # By default aiohttp ends every request after 5 minutes, however well it goes.
+        timeout = aiohttp.ClientTimeout(sock_connect=timeout_seconds, sock_read=timeout_seconds)
+        options = {protocol: {"timeout": timeout}}
+    elif protocol.lower() == "webhdfs":
+        session = fsspec.url_to_fs(store)[0].session  # fsspec uses this instance again, also in a chain
+        session.request = partial(type(session).request, session, timeout=timeout_seconds)
+        if _check_webhdfs not in session.hooks["response"]:
+            session.hooks["response"].append(_check_webhdfs)
+    system, path = fsspec.url_to_fs(url, **options)
+    return system, path
+
+
+def _check_webhdfs(response: Any, **_: Any) -> None:
+    """Raise for errors that fsspec reports without their status; that of a data node it would return as data."""
+    if "op=OPEN" in response.url or is_transient_status(response.status_code) or hdfs_exception(response):
+        response.raise_for_status()
+
+
+@contextmanager
+def as_os_error(hidden: tuple[str, ...]) -> Iterator[None]:
+    """Context for fsspec, whose file systems raise errors of their own libraries, including the original URLs, or
+    `hidden` words of them.
+    """
+    try:
+        yield
+    except (ImportError, HpctrainError):
+        raise
+    except Exception as error:
+        reason = without_credentials(" ".join(str(error).split()) or type(error).__name__)
+        for word in hidden:
+            reason = reason.replace(word, "***")
+        if "range requests" in reason:  # fsspec continues with advice for its own API
+            reason = NO_RANGES
+        raise (FileNotFoundError if isinstance(error, FileNotFoundError) else OSError)(reason) from None
