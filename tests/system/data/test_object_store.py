@@ -8,32 +8,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.s3 import SECRET, moto_s3
 
-SECRET = "sEcReT/of+nobody"
 TABLE = ("data.source=parquet", "data.target=label", "data.partition=range")
 SETTINGS = (*TABLE, "model.engine=numpy", "model.kind=mlp", "training.epochs=2", "training.batch_size=32")
 
 
 @pytest.fixture
 def store() -> Iterator[dict[str, str]]:
-    """The environment in which clients of S3 find a store with the bucket "bucket"."""
-    server = pytest.importorskip("moto.server").ThreadedMotoServer("127.0.0.1", 0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    yield {
-        "AWS_ENDPOINT_URL": f"http://{host}:{port}",
-        "AWS_ACCESS_KEY_ID": "nobody",
-        "AWS_SECRET_ACCESS_KEY": SECRET,
-        "AWS_DEFAULT_REGION": "us-east-1",
-        "AWS_EC2_METADATA_DISABLED": "true",
-    }
-    server.stop()
+    with moto_s3() as environment:
+        yield environment
 
 
 @pytest.mark.slow
-def test_it_trains_from_a_bucket_as_from_a_disk(
-    launch: Callable, store: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_it_trains_from_a_bucket_as_from_a_disk(launch: Callable, store: dict[str, str], tmp_path: Path) -> None:
     pa, pq = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     x = np.random.default_rng(0).normal(size=(400, 4)).astype(np.float32)
     for region, part in {"north": x[:200], "south": x[200:]}.items():
@@ -41,10 +29,7 @@ def test_it_trains_from_a_bucket_as_from_a_disk(
         folder.mkdir(parents=True)
         columns = {name: part[:, place] for place, name in enumerate("abcd")}
         pq.write_table(pa.table({**columns, "label": (part[:, 0] > 0).astype(int)}), folder / "part-0.parquet", 50)
-    for name, value in store.items():
-        monkeypatch.setenv(name, value)
     bucket = pytest.importorskip("s3fs").S3FileSystem()
-    bucket.mkdir("bucket")
     bucket.put(str(tmp_path / "table"), "bucket/table", recursive=True)
     weights = []
     for name, path in {"disk": str(tmp_path / "table"), "store": "s3://bucket/table"}.items():
