@@ -40,7 +40,7 @@ Check a job, show its batch script, and put it into Slurm's queue:
 
 A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own arguments; -- -m MODULE works too:
 
-  python -m hpctrain.submit --nodes 4 checkpoint.every_minutes=30 -- rain.py --lr 3e-4
+  python -m hpctrain.submit --nodes 4 checkpoint.keep=5 -- rain.py --lr 3e-4
 """
 _EPILOG = """\
 Exit codes: 0 submitted; 2 bad input, or refused by Slurm. With --follow: that of the job.

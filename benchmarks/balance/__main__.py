@@ -36,6 +36,7 @@ JOB = [
     "training.batch_size=1024",
     "training.evaluate_every=0",
     "run.curves=false",
+    "checkpoint.automatic=false",
 ]
 PROGRAM = """import os, runpy, sys
 open(f"{sys.argv.pop(1)}-{os.environ['OMPI_COMM_WORLD_RANK']}/cgroup.procs", "w").write(str(os.getpid()))

@@ -39,7 +39,14 @@ JOBS: Mapping[str, Sequence[str]] = {
     "gpt": ["data.source=stdlib", "data.test_fraction=0.002", "model.kind=transformer", "training.batch_size=32"],
 }
 STEPS = {"cnn": 40, "mlp": 8, "gpt": 5}  # of a run
-COMMON = ["run.threads=1", "optimizer.name=momentum", "optimizer.lr=0.01", "run.curves=false", "run.progress=none"]
+COMMON = [
+    "run.threads=1",
+    "optimizer.name=momentum",
+    "optimizer.lr=0.01",
+    "run.curves=false",
+    "run.progress=none",
+    "checkpoint.automatic=false",
+]
 COMMON += ["training.evaluate_every=0"]
 # The settings of section `parallel`, and the number of ranks that they need.
 WAYS: Mapping[str, int] = {

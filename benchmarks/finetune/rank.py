@@ -101,7 +101,7 @@ def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
         *("data.source=stdlib", "data.shuffle=false", "data.test_fraction=0", f"data.max_tokens={asked.tokens}"),
         *(f"training.batch_per_rank={asked.batch}", f"training.max_steps={meter.total}", "training.clip_norm=1"),
         *("optimizer.name=adamw", f"optimizer.lr={RATE}", "optimizer.weight_decay=0"),
-        *("run.progress=none", "run.log_every=1", "run.curves=false"),
+        *("run.progress=none", "run.log_every=1", "run.curves=false", "checkpoint.automatic=false"),
     )
     world, loaded = joined_world(), load_continued(None, settings, group.size)
     task = Timed(loaded.job.data, loaded.job.model, world.ranks)

@@ -54,7 +54,7 @@ def measure(name: str, width: int, repeats: int, folder: Path) -> list[Sample]:
     comm, generator = MPI.COMM_WORLD, torch.Generator().manual_seed(0)
     inputs = torch.randn(200 * BATCH_PER_RANK * comm.size, FEATURES, generator=generator)
     data = TensorDataset(inputs, inputs[:, :CLASSES].argmax(1))
-    with hpctrain.Run("overhead", dir=folder) as run:
+    with hpctrain.Run("overhead", "checkpoint.automatic=false", dir=folder) as run:
         torch.set_num_threads(1)
         model = model_of(width)
         model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.01, momentum=0.9))

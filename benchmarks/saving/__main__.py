@@ -23,24 +23,43 @@ from benchmarks.harness.samples import Sample, read_samples
 
 PLACES: Mapping[str, str | None] = {"disk": None, "memory": "/dev/shm"}
 LONGEST_SECONDS = 600.0  # of one world: what takes longer hangs
+PAUSE = """How long does a save in the background hold up training, beside a plain copy and torch's async_save?
+
+A script with `Run` saves a torch model of 25.2 M float32 weights and its Adam (302 MB) to the disk: all time in
+`run.step` until the checkpoint is published (background). For the others, each rank has an equal part of as many bytes.
+It copies them into arrays that it has used before (copy), or calls `torch.distributed.checkpoint.async_save`, with its
+defaults or with `cache_staged_state_dict`.
+
+Milliseconds on the slowest rank, after two turns that are not counted. No step is computed meanwhile, so the cores that
+the writing takes are not in these times."""
 
 
 def main() -> None:
     """Start a world of each size, and publish what its ranks measured."""
     made = parser(__doc__, repeats=7)
-    made.add_argument("--ranks", type=positive_numbers, default="2,4", help="world sizes, comma-separated")
+    made.add_argument("--ranks", type=positive_numbers, help="world sizes, comma-separated; default: 2,4, or 2 (pause)")
+    made.add_argument("--pause", action="store_true", help="measure the pause of a save in the background instead")
     asked = made.parse_args()
+    if asked.pause:
+        peers = ["async_save", "async_save_cached"]
+        ratios = {
+            "times copy": {name: ["copy"] for name in ("background", *peers)},
+            "times best peer": {"background": peers},
+        }
+        report = Report("saving", PAUSE, "ms", ratios, ("background", *peers), variant="pause")
+        publish(measure("pause.py", {"disk": None}, asked.ranks or [2], asked.repeats), report, asked)
+        return
     comparisons = {"times alone": {"together": ["alone"]}}
     report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together"))
-    publish(measure(asked.ranks, asked.repeats), report, asked)
+    publish(measure("rank.py", PLACES, asked.ranks or [2, 4], asked.repeats), report, asked)
 
 
-def measure(worlds: Sequence[int], repeats: int) -> Iterator[Sample]:
+def measure(program: str, places: Mapping[str, str | None], worlds: Sequence[int], repeats: int) -> Iterator[Sample]:
     """All samples."""
-    for place, parent in PLACES.items():
+    for place, parent in places.items():
         for ranks in worlds:
             with tempfile.TemporaryDirectory(dir=parent) as folder:
-                script, out = str(Path(__file__).with_name("rank.py")), Path(folder) / "samples.jsonl"
+                script, out = str(Path(__file__).with_name(program)), Path(folder) / "samples.jsonl"
                 finish(start([script, folder, str(repeats)], ranks, tuned(ranks)), LONGEST_SECONDS)
                 for sample in read_samples(out):
                     yield replace(sample, case={"place": place, **sample.case})

@@ -73,7 +73,7 @@ def train(
     with tempfile.TemporaryDirectory() as folder:
         path = str(Path(job).resolve())  # on a host of its own a rank begins in another folder
         command = ["-m", "hpctrain.train", path, f"run.dir={folder}", f"run.seed={seed}", "run.log_every=1"]
-        command += ["run.progress=none", *settings]
+        command += ["run.progress=none", "checkpoint.automatic=false", *settings]
         if cluster is None:
             finish(start(command, ranks), LONGEST_SECONDS)
         else:

@@ -23,7 +23,7 @@ parser.add_argument("--dir", default="runs/my_loop", help="the run directory; a 
 parser.add_argument("--epochs", type=int, default=5)
 options = parser.parse_args()
 
-with hpctrain.Run("my_loop", "checkpoint.every_minutes=10", dir=options.dir) as run:
+with hpctrain.Run("my_loop", dir=options.dir) as run:
     torch.manual_seed(run.seed)
     on_gpu = run.device.type == "cuda"
     training = run.loader(waves(1000), batch_size=64, pin_memory=on_gpu)  # over all ranks together

@@ -41,6 +41,8 @@ _SLOTS = (0, 1)
 _UNUSABLE = "unusable"
 
 Index = dict[str, Any]
+Listed = dict[str, tuple[str, tuple[int, ...], bytes]]
+"""The dtype and shape of arrays; also the bytes of single numbers, since every shard reads an optimizer's counts."""
 
 
 class UnreadableSnapshotError(CheckpointError):
@@ -99,7 +101,8 @@ class NodeSnapshots:
                 problem = problem or f"the snapshot of step {identity[0]} is not used: {why}"
                 continue
             self._slot = 1 - slot
-            return NodeSnapshot(files, self._all_arrays(files[self._file(slot, comm.rank)]), on_unreadable), ""
+            own = self._file(slot, comm.rank)
+            return NodeSnapshot(files, self._all_arrays(own, files[own]), on_unreadable), ""
         return None, problem
 
     def _problem(self, files: Mapping[Path, Index], identity: list[Any], own: Path) -> str:
@@ -109,13 +112,17 @@ class NodeSnapshots:
             return f"the node of rank {self._comm.rank} lacks its part"
         return "" if _is_intact(own, files[own]) else f"the part of rank {self._comm.rank} is damaged"
 
-    def _all_arrays(self, index: Index) -> dict[str, StoredArray]:
+    def _all_arrays(self, path: Path, index: Index) -> Listed:
         """Those of all nodes. Of ranks with the same ones, only the first sends them."""
-        own = {part["name"]: (part["dtype"], tuple(part["shape"])) for part in index["parts"]}
+        own: Listed = {}
+        with path.open("rb") as file:
+            for part in index["parts"]:
+                number = b"" if part["shape"] else os.pread(file.fileno(), part["pieces"][0][0], part["position"])
+                own[part["name"]] = part["dtype"], tuple(part["shape"]), number
         digests = self._comm.gather_objects(blake2b(repr(own).encode(), digest_size=16).digest())
         is_first = digests.index(digests[self._comm.rank]) == self._comm.rank
         gathered = self._comm.gather_objects(own if is_first else {})
-        return {name: StoredArray(*kind) for arrays in gathered for name, kind in arrays.items()}
+        return {name: entry for arrays in gathered for name, entry in arrays.items()}
 
     def why_unusable(self) -> str:
         """Why an earlier launch could not continue from a snapshot; empty if none has failed."""
@@ -199,12 +206,12 @@ class _SlotWriter:
 class NodeSnapshot(Checkpoint):
     """It lists the arrays of all nodes, and reads those of this one, until its slot is written again."""
 
-    def __init__(
-        self, files: Mapping[Path, Index], arrays: dict[str, StoredArray], on_unreadable: Callable[[str], None]
-    ) -> None:
+    def __init__(self, files: Mapping[Path, Index], listed: Listed, on_unreadable: Callable[[str], None]) -> None:
         """`files`: those of the ranks of this node."""
         first, index = next(iter(files.items()))
-        self.path, self.step, self.state, self.arrays = first.parent, index["identity"][0], index["state"], arrays
+        self.path, self.step, self.state = first.parent, index["identity"][0], index["state"]
+        self.arrays = {name: StoredArray(dtype, shape) for name, (dtype, shape, _) in listed.items()}
+        self._numbers = {name: number for name, (*_, number) in listed.items() if number}
         self._on_unreadable = on_unreadable
         self._boxes: defaultdict[str, list[tuple[Slices, Path, int]]] = defaultdict(list)
         for file, index in files.items():
@@ -213,6 +220,8 @@ class NodeSnapshot(Checkpoint):
 
     def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
         """See `Checkpoint.read`."""
+        if name in self._numbers:
+            return np.frombuffer(self._numbers[name], self.arrays[name].dtype).reshape(()).copy()
         wanted = whole(self.arrays[name].shape) if slices is None else slices
         result = np.empty(_shape(wanted), self.arrays[name].dtype)
         is_read = np.zeros(result.shape, bool)  # boxes may overlap

@@ -157,7 +157,7 @@ class CheckpointSaver:
         wanted, by_time, snapshot, news = map(any, zip(*self.comm.gather_objects(self._news(is_wanted)), strict=True))
         self._is_wanted |= wanted
         self._is_snapshot_due |= snapshot
-        self.is_due |= wanted or by_time or (snapshot and self._is_of_other_run and not self._in_flight)
+        self.is_due |= wanted or by_time or (snapshot and self._is_of_other_run)
         if news:
             self._go_on(BackgroundSave.advance)
 
@@ -183,7 +183,7 @@ class CheckpointSaver:
 
     def save_periodic(self, step: int, state: Mapping[str, Any], snapshots: Snapshots) -> None:
         """The same, in the background if the settings say so."""
-        if not self._in_background or (self._is_wanted and self.settings.background == "auto"):
+        if not self._in_background or self._is_of_other_run or (self._is_wanted and self.settings.background == "auto"):
             self.save(step, state, snapshots)
             return
         draft = self._begin(step, state)

@@ -117,6 +117,7 @@ def _other_settings_of_script(plan: StudyPlan, there: StudyPlan, out: Path) -> l
     for planned in plan.runs:
         if earlier := started.get(planned.directory):
             now, then = (dict(setting.partition("=")[::2] for setting in run.settings) for run in (planned, earlier))
+            then.setdefault("checkpoint.automatic", "false")  # releases without it made no such checkpoints
             changed = (name for name in {**now, **then} if now.get(name) != then.get(name))
             differences += [f"{name} is {now.get(name)!r}, and was {then.get(name)!r}" for name in changed]
     return [*dict.fromkeys(differences)]

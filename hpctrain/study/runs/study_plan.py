@@ -36,6 +36,8 @@ from hpctrain.whole_file import write_json
 
 FORMAT = 2
 """Format 2 adds `script`. The plan of a job has format 1, which every release reads."""
+_NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow the steps that are timed
+
 STUDY = "study.json"
 
 
@@ -149,6 +151,7 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
         batch, batch_settings = _batch(job, mode, replicas[ranks])
         settings = (
             # first, because the last setting of a name counts
+            _NO_AUTOMATIC_SAVES,
             *(setting.replace("{ranks}", str(ranks)) for setting in each_run),
             *(["run.forecast=true"] if shares_model else []),
             *asked.overrides,
@@ -185,6 +188,7 @@ def _runs_of_script(asked: StudyOptions, variant: Settings, each_run: Settings) 
             raise SettingsError(f"--ranks {ranks}: {error}") from None
     for mode, ranks, repeat in product(asked.modes, asked.ranks, range(asked.repeats)):
         settings = (
+            _NO_AUTOMATIC_SAVES,
             *each_run,
             *asked.overrides,
             *variant,
