@@ -118,7 +118,7 @@ def slow(*values):
             "parallel.strategy=gossip parallel.overlap=true",
             "parallel.strategy=gossip parallel.gossip=push_sum",
             "parallel.strategy=gossip parallel.gossip=gradient_tracking",
-            "parallel.strategy=gossip model.kind=resnet",
+            "parallel.strategy=diloco parallel.sync_every=3 model.kind=cnn",
             "parallel.compression=powersgd",
             "parallel.compression=random_k model.engine=numpy",
             "parallel.strategy=central",
