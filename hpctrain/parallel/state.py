@@ -13,7 +13,6 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from math import prod
 from typing import Any, Protocol
 from zlib import crc32
@@ -209,16 +208,22 @@ def arrays_in_turn(comm: Communicator, segments: Iterable[Segment]) -> Iterator[
     described = [(place, shape, box, values.dtype.str) for place, (shape, box, values) in mine.items()]
     kinds: dict[str, tuple[tuple[int, ...], str]] = {}
     holders: dict[str, dict[Place, tuple[int, Slices]]] = {}  # for each array: the rank that sends each box
-    for rank, its in enumerate(comm.gather_objects(described)):
-        for place, shape, box, dtype in its:
+    masks = []  # for each rank: a bit for each of its boxes, whether it sends it
+    for rank, boxes in enumerate(comm.gather_objects(described, root=0)):
+        for place, shape, box, dtype in boxes:
             kinds[place[0]] = shape, dtype
             holders.setdefault(place[0], {}).setdefault(place, (rank, box))
+        masks.append(sum(1 << bit for bit, (place, *_) in enumerate(boxes) if holders[place[0]][place][0] == rank))
+    kinds, masks = comm.gather_objects((kinds, masks))[0]
+    sent: defaultdict[str, list[OnHost]] = defaultdict(list)
+    for bit, (place, (_, _, values)) in enumerate(mine.items()):
+        if masks[comm.rank] >> bit & 1:
+            sent[place[0]].append(values)
     for name in sorted(kinds):
         shape, dtype = kinds[name]
         if comm.rank:
-            for place, (rank, _) in holders[name].items():
-                if rank == comm.rank:
-                    comm.send(np.ascontiguousarray(mine[place][2][...]).reshape(-1), 0)
+            for values in sent[name]:
+                comm.send(np.ascontiguousarray(values[...]).reshape(-1), 0)
             yield name, np.empty(0, dtype)
             continue
         array = np.empty(shape, dtype)
@@ -250,8 +255,11 @@ def sha256(comm: Communicator, segments: Sequence[Segment]) -> str:
             _update(digest, segment.name, segment.global_shape, on_host(segment.values))
         mine[_digest([segment.place for segment in its])] = digest.hexdigest()
     gathered = comm.gather_objects(mine)
-    for elements in set(chain.from_iterable(gathered)):
-        digests = {rank: its[elements] for rank, its in enumerate(gathered) if elements in its}
+    by_elements: defaultdict[str, dict[int, str]] = defaultdict(dict)
+    for rank, of_rank in enumerate(gathered):
+        for elements, values_digest in of_rank.items():
+            by_elements[elements][rank] = values_digest
+    for digests in by_elements.values():
         first = min(digests)
         if different := [rank for rank, digest in digests.items() if digest != digests[first]]:
             raise CommunicationError(f"ranks ended with different weights: {different[:10]} differ from rank {first}")

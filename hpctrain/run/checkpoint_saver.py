@@ -167,7 +167,7 @@ class CheckpointSaver:
 
     # Saves
 
-    def save(self, step: int, state: Mapping[str, Any], snapshots: Snapshots) -> Location:
+    def save(self, step: int, state: Mapping[str, Any], snapshots: Snapshots, *, prunes: bool = True) -> Location:
         """Save a checkpoint in three steps: snapshot, write, publish. Returns where it is.
 
         `state`: its numbers and strings. Raises, on every rank, CheckpointError if it cannot be written, and
@@ -176,7 +176,7 @@ class CheckpointSaver:
         draft = self._begin(step, state)
         with closing(snapshots):
             written = list(map(partial(write, draft), snapshots))  # a loop's variable would keep the previous one alive
-        location = publish(self.comm, draft, written, self.settings.keep)
+        location = publish(self.comm, draft, written, self.settings.keep if prunes else None)
         self._interval.cost = self._interval.elapsed
         self._published(step, location)
         return location

@@ -27,6 +27,8 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.storage import Location
 from hpctrain.collectives.group import Group
 from hpctrain.comm.clocks import clock_offsets
+from hpctrain.comm.rank_ranges import named as named_ranks
+from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.comm.trace_json import Trace, trace_json
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.job.describe import written
@@ -49,7 +51,9 @@ from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.outer_settings import outer_settings
+from hpctrain.run.quick_stop import QuickStop
 from hpctrain.run.reporters.build import reporters_of
+from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
@@ -97,6 +101,7 @@ class Run:
     session: Session
     run_dir: RunDir
     saver: CheckpointSaver
+    quick_stop: QuickStop
     tracked: TrackedState
     timer: StepTimer
 
@@ -126,7 +131,7 @@ class Run:
         self.num_steps = 0
         self.final: dict[str, float] = {}
         self.summary: dict[str, Any] = {}
-        self.wants_checkpoint = self.wants_end = False
+        self.wants_checkpoint = self.wants_end = self._has_begun_a_save = False
         self._backup: RunBackup | None = None
         self._gpu: Gpu | None = None
         self._device_path = ""
@@ -157,6 +162,7 @@ class Run:
         self.saver = CheckpointSaver(
             self.settings.checkpoint, run_dir.storage, world.comm, on_node, self._on_published, self.note
         )
+        self.quick_stop = QuickStop(world.comm, run_dir.storage, self.settings.checkpoint.keep, self.note)
         self.tracked = TrackedState(world, None, self.note)
 
     def _find_checkpoint(self) -> Checkpoint | None:
@@ -468,6 +474,8 @@ class Run:
             reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
             self.reporters = (self.supervised, *reporters) if self.supervised else reporters
         self.report(lambda reporter: reporter.on_start(info))
+        if self.world.rank == 0 and self.checkpoint and not (self.stop_request or self._has_begun_a_save):
+            self.quick_stop.catch_up(self.checkpoint.path)
         log.info("%s", info)
         log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
 
@@ -486,8 +494,13 @@ class Run:
 
         One that `is_periodic` may be completed in the background.
         """
-        save = self.saver.save_periodic if is_periodic else self.saver.save
-        save(self.num_steps, *self._collect(state, more))
+        state, snapshots = self._collect(state, more)
+        self._has_begun_a_save = True  # pruning beside it would remove its draft
+        if is_periodic:
+            self.saver.save_periodic(self.num_steps, state, snapshots)
+        else:
+            prunes = not self.quick_stop.puts_off_pruning(bool(self.stop_request))
+            self.saver.save(self.num_steps, state, snapshots, prunes=prunes)
         self.wants_checkpoint = False
         self.timer.restart()  # time of the checkpoint does not belong to the next step
 
@@ -511,18 +524,20 @@ class Run:
         return {**state, "tracked": entry} if entry["objects"] else state, snapshots()
 
     def note_stop(self) -> None:
-        """Say which ranks were asked to stop. All ranks."""
+        """Say which ranks were asked to stop, after the last checkpoint. All ranks."""
         signal = self.stop_request.signal
         names = self.world.comm.gather_objects(signal.name if signal else None)
-        asked = {name: [rank for rank, other in enumerate(names) if other == name] for name in names if name}
-        who = " and ".join(f"{name} (rank {', '.join(map(str, ranks))})" for name, ranks in asked.items())
+        asked = ranks_by_text((rank, name) for rank, name in enumerate(names) if name)
+        who = " and ".join(f"{name} ({named_ranks(ranks)})" for name, ranks in asked.items())
         self.note(f"asked to stop by {who}: stops after step {self.num_steps}")
+        self.quick_stop.agree()
 
     def end(self, status: str, more: Mapping[str, Any], last: Callable[[], None] = lambda: None) -> None:
         """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
         group, info = self.world, self.info
         assert info, "begin comes first"
         self.saver.end()
+        self.quick_stop.end()
         gpu_peaks = group.comm.gather_objects(self._gpu.peak_bytes() if self._gpu else 0)
         summary = {
             "status": status,
@@ -545,7 +560,10 @@ class Run:
             **(self.supervised.summary() if self.supervised else {}),
             **more,
         }
-        self._write_times()
+        if self.quick_stop:
+            self.reporters = tuple(reporter for reporter in self.reporters if not isinstance(reporter, Curves))
+        else:
+            self._write_times()
         if group.rank == 0:
             if self.num_steps == info.first_step and self.settings.run.resume == "auto":
                 summary = as_it_ended(self.run_dir, summary, self.note)
@@ -562,7 +580,7 @@ class Run:
     def _write_times(self) -> None:
         group = self.world
         if self._trace is not None:
-            sections = group.comm.gather_objects(self._trace.sections)
+            sections = group.comm.gather_objects(self._trace.sections, root=0)
             offsets = clock_offsets(group.comm, group.topology.nodes)
             if group.rank == 0:
                 write_json(self.run_dir.trace, trace_json(sections, offsets))

@@ -79,7 +79,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     run.begin(info if task is None else replace(info, how_to_continue=how_to_continue(job.run, run.dir)))
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
-    bubble = find_bubble(trainer.plan, job.parallel, run.timer.passes)
+    bubble = None if run.quick_stop else find_bubble(trainer.plan, job.parallel, run.timer.passes)
 
     def draw_pipeline() -> None:
         if bubble is not None and job.run.curves:

@@ -73,7 +73,7 @@ class Trainer:
         callbacks: of the task, on all ranks.
         schedule: for "plateau", whose reductions `learning_rate` does not know.
         early_stop: the entry `early_stopping` of the summary, if that has ended the run.
-        weights_sha256: hash of the final weights.
+        weights_sha256: hash of the final weights; empty after a `QuickStop`.
         read_error: why ranks have stopped, if it was for remote data; the same on all.
     """
 
@@ -195,15 +195,10 @@ class Trainer:
         stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
         if (not self._is_saved() or self._is_ended != was_ended) and not self.read_error:
             self._save()  # before an evaluation, which may be long
-        with self._evaluated_weights():
-            if not stopped and not self._evaluate(self.plan.axes["data"]):
-                stopped = True
-                self._note_stop()
-            if not self.average:
-                self.weights_sha256 = self.synchronizer.state.weights_sha256()
-        if self.average:
-            with self.synchronizer.state.consensus(whole_layers=False):
-                self.weights_sha256 = self.synchronizer.state.weights_sha256()
+        if not stopped:
+            self.run.quick_stop.cancel()
+        if not self.run.quick_stop:
+            stopped = self._evaluate_and_hash(stopped)
         if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
             if self.step:
                 error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
@@ -215,6 +210,19 @@ class Trainer:
         for callback in () if stopped else self.callbacks:
             callback.on_end(self.run, self.engine.module)
         return "preempted" if stopped else "completed"
+
+    def _evaluate_and_hash(self, stopped: bool) -> bool:
+        """Returns whether the run has stopped, before the evaluation or in it."""
+        with self._evaluated_weights():
+            if not stopped and not self._evaluate(self.plan.axes["data"]):
+                stopped = True
+                self._note_stop()
+            if not self.average and not self.run.quick_stop:
+                self.weights_sha256 = self.synchronizer.state.weights_sha256()
+        if self.average and not self.run.quick_stop:
+            with self.synchronizer.state.consensus(whole_layers=False):
+                self.weights_sha256 = self.synchronizer.state.weights_sha256()
+        return stopped
 
     def _run_epoch(self) -> bool:
         """Run the rest of the epoch, or until batches are divided again; returns whether ranks agreed to stop."""

@@ -283,6 +283,11 @@ def test_mixing_keeps_the_mean(group: Group, settings: dict) -> None:
         check(everybody(group, run.weights).mean(0), mean)
 
 
+def test_many_ranks_compute_no_eigenvalues(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.parallel.data.gossip.d_psgd._MOST_RANKS_FOR_EIGENVALUE", group.size - 1)
+    assert Run(group, "still", topology="ring").report() == {"topology": "ring", "second_eigenvalue": None}
+
+
 def test_ranks_come_to_agree_as_fast_as_the_second_eigenvalue_says(group: Group) -> None:
     for topology in topologies(group.size):
         if topology in ("random_matching", "one_peer_exponential"):

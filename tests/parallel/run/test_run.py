@@ -122,6 +122,28 @@ def test_a_stopped_script_goes_on_with_other_ranks(group, on_ranks, folder, firs
     assert summary["final"]["test_loss"] == pytest.approx(plain()[1][-1])
 
 
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_large_run_prunes_at_its_next_start(group, folder, monkeypatch, is_large):
+    monkeypatch.setattr("hpctrain.run.quick_stop.MOST_BYTES", 100 if is_large else 2**30)
+
+    def kept_after_a_stop(step):
+        with pytest.raises(SystemExit):
+            script(folder, "checkpoint.keep=1", f"run.curves={str(is_large).lower()}", stop_at=step)
+        return sorted(int(path.name[5:]) for path in folder.glob("checkpoints/step-*"))
+
+    kept = [*map(kept_after_a_stop, (2, 4, 7))]
+    assert kept == ([[2], [2, 4], [4, 7]] if is_large else [[2], [4], [7]])
+    assert bool([*folder.glob("*.npz"), *folder.glob("*.png")]) != is_large
+    if is_large:
+        if group.rank == 0:
+            file = folder / "checkpoints" / "step-00000007" / "model.safetensors"
+            file.write_bytes(bytes(file.stat().st_size))
+        assert kept_after_a_stop(8) == [4, 7, 8]  # the damaged one has not displaced the one that was loaded
+    assert_as_plain(script(folder, "checkpoint.keep=1"))
+    assert len([*folder.glob("checkpoints/step-*")]) == 1
+
+
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.most_ranks(2)
 def test_shards_of_a_wide_model_are_written_by_their_ranks(apart, on_ranks, folder):

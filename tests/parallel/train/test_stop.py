@@ -15,6 +15,7 @@ from hpctrain.data.loader import Loader
 from hpctrain.job.load import load_job
 from hpctrain.launch.world import World
 from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run import quick_stop
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
 from hpctrain.train import votes
 
@@ -56,6 +57,20 @@ def test_what_a_checkpoint_has_is_kept_before_and_shown_after(world: World, repo
         assert last < 9
         assert watcher.told[:4] == [("keep", 1), ("step", 1), ("keep", 2), ("step", 2)]
         assert watcher.told[-3:] == [("keep", last), ("checkpoint", last), ("step", last)]
+
+
+@pytest.mark.parametrize(("is_large", "max_steps"), [(False, 9), (True, 9), (True, 3)])
+def test_only_a_large_run_stops_without_a_hash(
+    world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_large: bool, max_steps: int
+) -> None:
+    """A request in the last step lets it complete, with its evaluation."""
+    monkeypatch.setattr(quick_stop, "MOST_RANKS", world.group.size - is_large)
+    settings = ["model.engine=numpy", "model.kind=mlp", f"training.max_steps={max_steps}"]
+    trainer = trainer_of(load_job(repository / "jobs" / "digits_cnn.toml", settings), world, tmp_path)
+    trainer.run.reporters = [Watcher(trainer.run.stop_request)]
+    is_completed = trainer.fit() == "completed"
+    assert is_completed == (max_steps == 3) == ("test_loss" in trainer.final)
+    assert bool(trainer.weights_sha256) == (is_completed or not is_large)
 
 
 @pytest.mark.parametrize("num_epochs", [1, 3])

@@ -28,6 +28,8 @@ from hpctrain.parallel.data.weight_sync.replicated import Replicas
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Bucket
 
+_MOST_RANKS_FOR_EIGENVALUE = 512  # its time grows with the cube of the ranks
+
 
 class GossipWeights(Replicas):
     """Implements `WeightSync`."""
@@ -71,7 +73,8 @@ class GossipWeights(Replicas):
     def report(self) -> dict[str, Any]:
         """How fast ranks would converge without further steps."""
         mixing = self._neighbourhood.mixing
-        return {"mixing": {"topology": self._topology, "second_eigenvalue": mixing.contraction()}}
+        second = mixing.contraction() if mixing.size <= _MOST_RANKS_FOR_EIGENVALUE else None
+        return {"mixing": {"topology": self._topology, "second_eigenvalue": second}}
 
 
 class OverlappedGossipWeights(GossipWeights):
