@@ -44,6 +44,7 @@ class Session:
                 return None
             created = RunDir.open(settings.run)
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
+            created.remove_partial_files()
             return created
 
         run_dir = self.run_dir = self.world.ranks.collect(create)[0]

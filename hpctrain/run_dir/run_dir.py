@@ -200,6 +200,13 @@ class RunDir:
         """Whether there is a checkpoint, complete or not; also one that was being replaced when its job was killed."""
         return bool(self.storage.names())
 
+    def remove_partial_files(self) -> None:
+        """Those that killed ranks were writing: each may be as large as the metrics. Only the holder of the lock."""
+        for path in self.path.glob(".*.[0-9]*.partial"):
+            if path.suffixes[0] in (".json", ".jsonl", ".npz", ".png", ".prom"):  # an export may be under way
+                with contextlib.suppress(OSError):
+                    path.unlink()
+
     def rank_log(self, rank: int) -> Path:
         """The log of one rank, with the traceback of its failure."""
         return self.path / "logs" / f"rank-{rank:04d}.log"

@@ -41,6 +41,7 @@ _LOOK_SECONDS = 0.2
 _FAILURE_SECONDS = 0.02  # between looks at only the file of a failure
 _ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
 _SECONDS_AFTER_FAILURE = 60.0  # for the ranks of a job to end; a script may have caught it
+_SECONDS_AFTER_STOP = 20.0  # for the reports of a job that has saved, which must not delay its requeue
 _SECONDS_BEFORE_STANDBY = 3.0  # of steps: a short run needs none
 _SECONDS_BEFORE_NODE_TEST = 20.0  # of silence; doubled after each test that all nodes pass, for a while
 _SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, would only repeat that work
@@ -197,13 +198,14 @@ class Supervisor:
             code, now = _wait_a_moment(launch), time.monotonic()
             outcome = Outcome.so_far(launch.files, code, now - started)
             stepless_at = stepless_at if outcome.step else now
-            sound_at = sound_at if outcome.failure and not self._program.is_script else now
-            if code is not None or now - sound_at > _SECONDS_AFTER_FAILURE:
+            has_stopped = outcome.status == "preempted"
+            sound_at = sound_at if (outcome.failure or has_stopped) and not self._program.is_script else now
+            if code is not None or now - sound_at > (_SECONDS_AFTER_STOP if has_stopped else _SECONDS_AFTER_FAILURE):
                 return outcome
             if cause := self._trouble(launch, outcome, stalls):
                 outcome.cause = cause
                 return outcome
-            if self._stop and now - asked_at > _ASK_SECONDS and outcome.status != "preempted":
+            if self._stop and now - asked_at > _ASK_SECONDS and not has_stopped:
                 launch.ask_to_stop()
                 asked_at = now
             is_training = now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status

@@ -79,6 +79,19 @@ def test_how_a_launch_ends(supervise, rank, words, code, starts):
     assert supervise(rank, *words) == (code, ["6 a,b,c"] * starts)
 
 
+def test_a_job_that_has_saved_for_a_stop_is_not_waited_for(supervise, monkeypatch, tmp_path):
+    monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_AFTER_STOP", 0.0)
+    assert supervise("says preempted; sleep 60; touch reported")[0] == 75
+    assert not (tmp_path / "reported").exists()
+
+
+def test_it_waits_for_a_full_disk(supervise, monkeypatch, capsys):
+    monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_FOR_THE_DISK", (0, 0.01, 0.02))
+    full = """echo '{"cause": "No space left on device"}' >$HPCTRAIN_SUPERVISOR/failure-$launch.json; exit 1"""
+    assert supervise(full)[0] == 1
+    assert capsys.readouterr().err.count("s for the disk") == 2
+
+
 @pytest.mark.parametrize("earlier", ["completed", "preempted"])
 def test_the_summary_of_an_earlier_start_does_not_count(supervise, earlier):
     supervise(f"says {earlier}")
