@@ -43,7 +43,7 @@ TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: test-versions test-oldest test-newest test-system-mpi
+.PHONY: soak test-versions test-oldest test-newest test-system-mpi
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -95,6 +95,9 @@ emulator: $(TEST_READY)
 # Most of them wait much of the time, so three run at once.
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) python -m pytest -n 3 --dist loadgroup $(SLOWEST) $(FEWER_LAUNCHES) tests/system
+
+soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
+	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)
 
 # TESTS=test-unit, for example, runs a part.
 TESTS ?= test
