@@ -1,0 +1,72 @@
+"""A rank that trains until it is killed: `-m benchmarks.goodput.rank CONTENDER FOLDER SECONDS_BETWEEN_KILLS`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from itertools import count
+from math import sqrt
+from pathlib import Path
+from statistics import median
+
+import torch
+from torch import distributed, nn
+
+from benchmarks.harness.models import Workload, adam, gpt
+
+
+def timed_step(step: int, work: Workload, model: nn.Module, optimizer: torch.optim.Optimizer, log: Path) -> float:
+    """Add a line with the fields of `TimedStep` to the log; returns the seconds."""
+    began = time.monotonic()
+    optimizer.zero_grad()
+    work.loss(model).backward()
+    optimizer.step()
+    with log.open("a") as file:
+        file.write(f"{os.getpid()} {step} {began} {time.monotonic()}\n")
+    return time.monotonic() - began
+
+
+def with_hpctrain(folder: Path) -> None:
+    """All settings have their defaults."""
+    import hpctrain
+
+    with hpctrain.Run("gpt", dir=folder / "run") as run:
+        work = gpt(run.world.rank)
+        model, optimizer = hpctrain.distribute(work.model, adam(work.model.parameters()))
+        run.track(model=model, optimizer=optimizer)
+        for step in run.steps(10**9):
+            timed_step(step, work, model, optimizer, folder / f"steps-{run.world.rank}")
+            run.step()
+
+
+def with_ddp(folder: Path, seconds_between_kills: float) -> None:
+    """Rank 0 saves at the interval of Young and Daly. It does not sync: the page cache outlives a killed rank."""
+    distributed.init_process_group("gloo")
+    rank, checkpoint = distributed.get_rank(), folder / "checkpoint.pt"
+    work = gpt(rank)
+    optimizer, first, interval, costs, steps = adam(work.model.parameters()), 0, 3, [], []
+    if checkpoint.exists():
+        weights, moments, first, interval, costs = torch.load(checkpoint)
+        work.model.load_state_dict(weights)
+        optimizer.load_state_dict(moments)
+    model, due = nn.parallel.DistributedDataParallel(work.model, gradient_as_bucket_view=True), first + interval
+    for step in count(first):
+        steps.append(timed_step(step, work, model, optimizer, folder / f"steps-{rank}"))
+        if step + 1 < due:
+            continue
+        if rank == 0:
+            began = time.monotonic()
+            torch.save((work.model.state_dict(), optimizer.state_dict(), step + 1, interval, costs), folder / "new.pt")
+            os.replace(folder / "new.pt", checkpoint)
+            costs.append(time.monotonic() - began)
+            interval = max(1, round((sqrt(2 * median(costs) * seconds_between_kills) - median(costs)) / median(steps)))
+        distributed.broadcast(told := torch.tensor(interval), 0)
+        due += int(told)
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "torchrun":
+        with_ddp(Path(sys.argv[2]), float(sys.argv[3]))
+    else:
+        with_hpctrain(Path(sys.argv[2]))
