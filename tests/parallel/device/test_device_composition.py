@@ -19,7 +19,7 @@ JOB = (
 BY_CHANCE = {"… asynchronous", "… bounded", "hogwild"}  # no two runs are the same
 IN_PAIRS = {"pipeline=2", "tensor=2", "domain=2"}
 # torch rounds to 16 bits through float32, and NumPy directly: a few compressed numbers differ in their last bit.
-ROUNDING = {"precision": 2**-8, "compression": 1e-5}
+ROUNDING = {"compression=fp16": 1e-5, "precision=bf16_mixed": 2**-8, "precision=fp16_mixed": 2**-11}
 
 
 def cases():
@@ -46,4 +46,4 @@ def test_a_job_on_gpus_equals_that_on_cpus(world, folder, cell):
         overrides.append("parallel.sync_every=2")
     found, expected = (metrics_of(world, folder / on, [*overrides, f"run.device={on}"]) for on in ("cuda", "cpu"))
     assert len(expected) >= 4
-    assert found == pytest.approx(expected, rel=ROUNDING.get(cell.option.partition("=")[0], 1e-9))
+    assert found == pytest.approx(expected, rel=ROUNDING.get(cell.option, 1e-9))

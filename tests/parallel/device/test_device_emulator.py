@@ -46,7 +46,7 @@ def test_waits_are_counted_with_their_line(emulator, device, name):
     with emulator.counted() as counted:
         (WAITS | NO_WAITS)[name](values)
     assert counted.host_waits == len(counted.waits) == (name in WAITS)
-    assert all(f" at {__file__}:" in line for line in counted.waits)
+    assert all(f" {__file__}:" in line for line in counted.waits)
 
 
 def test_bytes_are_counted_in_each_direction(emulator, device):

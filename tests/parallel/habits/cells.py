@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -126,6 +127,8 @@ class CellRun:
             for message in self._loop.from_first_rank(of_hooks):
                 raise ModelError(message)
             initial = self._loop.create()[0].state_dict() if "precision" in cell.habit.settings else None
+        if (emulator := sys.modules.get("cuda_emulator")) and len(emulator.contexts()) > 1:
+            return f"this rank has used the GPUs {emulator.contexts()}"
         return next(differences(found, expected, initial), "")
 
     def close(self) -> None:

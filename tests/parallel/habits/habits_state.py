@@ -65,7 +65,7 @@ def save_without_consensus(model, optimizer, loop):
     loop.train(1)
     file = io.BytesIO()
     torch.save((model.state_dict(), optimizer.state_dict()), file)
-    weights, state = torch.load(io.BytesIO(loop.from_first_rank(file.getvalue())))
+    weights, state = torch.load(io.BytesIO(loop.from_first_rank(file.getvalue())), loop.device)
     model, optimizer = loop.distribute(*loop.create(seed=1))
     model.load_state_dict(weights)
     optimizer.load_state_dict(state)
@@ -119,7 +119,7 @@ def pickle_the_model(model, optimizer, loop):
     loop.train(1)
     file = io.BytesIO()
     torch.save(model, file)
-    copy = torch.load(io.BytesIO(loop.from_first_rank(file.getvalue())), weights_only=False)
+    copy = torch.load(io.BytesIO(loop.from_first_rank(file.getvalue())), loop.device, weights_only=False)
     loop.note(copy(loop.batch()[0]), "outputs")
 
 
