@@ -63,6 +63,8 @@ FEWER_EXAMPLES := --hypothesis-profile few
 FEWER_CASES := --share-out -m "not gpu and not slow"
 FEWER_LAUNCHES := -m "not gpu and not slow"
 FEWER_ON_GPUS := gpu and not slow
+FEWER_MESHES := ::test_every_mesh_trains_as_one_process
+test-all: FEWER_MESHES :=
 test-all: FEWER_ON_GPUS := gpu
 test-all: FEWER_EXAMPLES :=
 test-all: FEWER_LAUNCHES :=
@@ -83,7 +85,7 @@ test-parallel: $(TEST_READY)  ## tests of communication in worlds of 4, 3, 2 and
 	$(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python $(PARALLEL) --with-mpi $(FEWER_CASES)
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 $(PARALLEL) $(FEWER_CASES)
 
-ON_GPUS := tests/parallel/device tests/parallel/habits/test_habits.py tests/parallel/distribute/test_compositions.py
+ON_GPUS = $(addprefix tests/parallel/,device habits/test_habits.py distribute/test_compositions.py$(FEWER_MESHES))
 EMULATED = mpirun -n 4 python -m pytest -p cuda_emulator $(ON_GPUS) $(WORLDS) --with-mpi $(FEWER_CASES)
 test-emulated: emulator  ## the code for GPUs, on emulated ones; needs g++ and a CPU build of torch
 	$(if $(EMULATOR),$(IN_VENV) $(STAND_INS) $(EMULATED),@echo "NOT RUN: $@ needs a CPU build of torch; see the top of the Makefile")

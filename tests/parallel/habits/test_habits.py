@@ -18,7 +18,7 @@ from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
 REFUSED, ON_SOME_RANKS = refusals.read(refusals.REFUSED), refusals.read(refusals.ON_SOME_RANKS)
-SEED, SHARE = (0, 1 / 3) if DEVICE == "cpu" else (1, 1 / 10)
+SEED, SHARE, RANDOM_MODULES = (0, 1 / 3, 4) if DEVICE == "cpu" else (1, 1 / 10, 0)  # of `make test`
 
 
 def cells(habit: Habit) -> list[Cell]:
@@ -78,7 +78,8 @@ def test_all_cells(group: Group, habit: Habit) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [on(mesh_of(seed).ranks, seed, str(seed), *[pytest.mark.slow] * (seed >= 4)) for seed in range(200)]
+    "seed",
+    [on(mesh_of(seed).ranks, seed, str(seed), *[pytest.mark.slow] * (seed >= RANDOM_MODULES)) for seed in range(200)],
 )
 def test_random_modules(group: Group, seed: int) -> None:
     """Run one alone with `python tests/parallel/habits --random SEED`."""

@@ -38,12 +38,13 @@ def test_ranks_that_wait_leave_their_cores_to_other_hosts(on_hosts: Callable, tm
     assert told["gradient_sync"].startswith("node_shared")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks_per_host", "seconds", "tests"),
     [
         pytest.param(1, 300, [HABITS, STRATEGIES, "-m", "not slow"], id="a share"),
-        pytest.param(1, 20_000, [HABITS, STRATEGIES, MESHES], id="all on 2 ranks", marks=pytest.mark.slow),
-        pytest.param(2, 40_000, [HABITS, STRATEGIES, MESHES], id="all on 4 ranks", marks=pytest.mark.slow),
+        pytest.param(1, 20_000, [HABITS, STRATEGIES, MESHES], id="all on 2 ranks"),
+        pytest.param(2, 40_000, [HABITS, STRATEGIES, MESHES], id="all on 4 ranks"),
     ],
 )
 def test_emulated_gpus_of_two_hosts(
