@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from hpctrain.errors import HpctrainError, Preempted
@@ -125,17 +126,13 @@ class RunSnapshot:
 
     @property
     def goodput(self) -> float | None:
-        """That of the summary; until the end an estimate from the lines, which only have the steps that count."""
+        """That of the summary; until the end an estimate, by the median time of a step."""
         if self.exit_code is not None:
             return (self.summary or {}).get("goodput")
-        if not self.history or not self.is_supervised:
+        if not (self.history and self.is_supervised and self.steps):
             return None
-        seconds, before = 0.0, self.history.first_step
-        for line in self.steps:
-            if line["step"] > before:
-                seconds += (line["step"] - before) * sum(line["seconds"].values())
-                before = line["step"]
-        return seconds / max(self.now - self.history.began, seconds) if seconds else None
+        seconds = (self.step - self.history.first_step) * median(sum(line["seconds"].values()) for line in self.steps)
+        return seconds / max(self.now - self.history.began, seconds) if seconds > 0 else None
 
     @property
     def _is_gone(self) -> bool:

@@ -93,8 +93,22 @@ def test_nothing_is_left_if_the_supervisor_is_killed(start, tmp_path, launcher):
 
 @each_launcher
 def test_a_standby_launch_takes_over(launch, tmp_path, launcher):
-    done = launch(*SUPERVISE, "--launcher", launcher, "--", LOOP, "standby@9", cwd=tmp_path)
+    done = launch(*SUPERVISE, "--launcher", launcher, "--", LOOP, "standby@9", "standby@14", cwd=tmp_path, timeout=200)
     assert done.returncode == 0, done.stderr
     assert summary(tmp_path)["final"]["total"] == TOTAL
-    assert sum("supervise.standby" in path.read_text() for path in tmp_path.glob("launch-*")) == 2
+    assert sum("supervise.standby" in path.read_text() for path in tmp_path.glob("launch-*")) == 4
     assert not leftovers(tmp_path)
+
+
+@pytest.mark.slow
+def test_forked_ranks_continue_a_loop_with_workers_and_a_fit(launch, tmp_path):
+    command = (*SUPERVISE, "--", str(Path(LOOP).with_name("killed_torch_runs.py")))
+    (tmp_path / "calm").mkdir()
+    done = launch(*command, "spawn", "kill", cwd=tmp_path, timeout=400)
+    assert done.returncode == 0, done.stderr
+    calm = launch(*command, "fork", cwd=tmp_path / "calm", timeout=400)
+    assert done.stdout.splitlines()[-2:] == ["restarts 1 1", calm.stdout.splitlines()[-1]]
+    assert done.stdout.count("continues from the snapshot") == 2
+    semaphores = (tmp_path / "killed in the loop").read_text().split()
+    assert semaphores
+    assert not [*filter(os.path.exists, semaphores), *tmp_path.rglob(".supervised")]
