@@ -88,7 +88,10 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     request = parse(script.settings(given.job) if script else given.job)
     settings, named = list(request.overrides), JobSource(None, request.overrides, is_empty=True)
     run_dir = named.value("run.dir")
-    if run_dir and _continues(RunDir(Path(run_dir).expanduser()), is_told="run.resume" in named.given):
+    with_file = JobSource(Path(request.job), request.overrides) if request.job else named
+    may_be_restored = with_file.value("checkpoint.backup") and "run.resume" not in with_file.given
+    is_told = "run.resume" in named.given
+    if run_dir and (may_be_restored or _continues(RunDir(Path(run_dir).expanduser()), is_told=is_told)):
         settings.append("run.resume=auto")
     python = _command("--python", given.python) or [sys.executable]
     if script:
