@@ -23,7 +23,7 @@ _COMMANDS = {
     "study": "run a job on several numbers of ranks, and report how it scales",
     "watch": "show how a run goes",
     "flight": "show what each rank was doing when a run hung or died",
-    "checkpoint": "list, verify and show the checkpoints of a run, and export the weights",
+    "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",
 }
 
 

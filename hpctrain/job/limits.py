@@ -127,6 +127,8 @@ FLAGS: Mapping[str, float] = {
     "--repeats": ANY,
     "--steps": ANY,
     "--sizes": ANY,
+    "--keep": inf,
+    "--step": inf,
     "--last": inf,
     "--max-seconds": inf,
 }

@@ -77,7 +77,7 @@ class RunBackup:
             found = find_checkpoint()
         registering = self._ranks.each(lambda: None if self._comm.rank else self._start())
         if self._wait(registering, _SILENCE_AT_START_SECONDS):
-            self._ranks.each(lambda: self._refuse_wrong_place(registering and registering.exception()))
+            self._ranks.each(lambda: self._refuse_wrong_place(registering.exception() if registering else None))
         elif registering:
             self._warn(f"{self._store.shown} does not answer: training begins without a backup so far")
         return found
