@@ -2,6 +2,7 @@
 
     slot-0.rank-0003.bytes   the arrays of a rank, one after the other; ranks of a node divide those that they share
     slot-0.rank-0003.json    its index: format, identity, ranks of the node, state, and each array's place and checksum
+    slot-fetched             after a restart, parts of other nodes that ranks of this one load
     unusable                 why these ranks cannot continue from snapshots
 
 The two slots take turns. A rank removes its index before it overwrites a slot, and does not touch the other slot until
@@ -19,7 +20,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
-from math import isnan
+from itertools import chain
+from math import isnan, prod
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -38,7 +40,7 @@ from hpctrain.layout.shards import Slices, moved, overlap, whole
 
 FORMAT = 1
 _SLOTS = (0, 1)
-_UNUSABLE = "unusable"
+_UNUSABLE, _FETCHED = "unusable", "slot-fetched"
 
 Index = dict[str, Any]
 Listed = dict[str, tuple[str, tuple[int, ...], bytes]]
@@ -102,7 +104,7 @@ class NodeSnapshots:
                 continue
             self._slot = 1 - slot
             own = self._file(slot, comm.rank)
-            return NodeSnapshot(files, self._all_arrays(own, files[own]), on_unreadable), ""
+            return NodeSnapshot(files, own, self._all_arrays(own, files[own]), on_unreadable), ""
         return None, problem
 
     def _problem(self, files: Mapping[Path, Index], identity: list[Any], own: Path) -> str:
@@ -150,6 +152,7 @@ class _SlotWriter:
             for folder in reversed(file.parents):
                 folder.mkdir(0o700, exist_ok=True)
             file.with_suffix(".json").unlink(missing_ok=True)
+            file.with_name(_FETCHED).unlink(missing_ok=True)
             file.touch(0o600)
 
     @contextmanager
@@ -163,7 +166,10 @@ class _SlotWriter:
         if self.problem:
             return
         with self._noting_problem(), self._file.open("r+b") as file:
-            self._check_room(self._length + sum(num_bytes(values) for _, values in held) - file.seek(0, os.SEEK_END))
+            needed = self._length + sum(num_bytes(values) for _, values in held) - file.seek(0, os.SEEK_END)
+            if needed > 0:
+                _check_room(self._file.parent, needed, self._ranks_on_node)
+                self.has_grown = self.has_grown or needed > PIECE_BYTES
             file.seek(self._length)
             for shard, values in held:
                 part = {"name": shard.name, "dtype": values.dtype.name, "shape": [*map(int, shard.global_shape)]}
@@ -181,16 +187,6 @@ class _SlotWriter:
                 self._parts.append({**part, "box": box, "position": position, "pieces": pieces})
             self._length = file.tell()
 
-    def _check_room(self, needed: int) -> None:
-        if needed <= 0:
-            return
-        self.has_grown = self.has_grown or needed > PIECE_BYTES
-        # MPI and the workers of loaders map files there, and would die if it were full.
-        in_folder = shutil.disk_usage(self._file.parent).free / self._ranks_on_node / 2
-        if needed > (spare := min(in_folder, spare_bytes(self._ranks_on_node))):
-            where = "this file system" if spare == in_folder else "the memory of the node"
-            raise OSError(errno.ENOSPC, f"a rank needs {size(needed)} more, and {where} can spare it {size(spare)}")
-
     def complete(self, index: Index) -> None:
         if not self.problem:
             text = json.dumps({**index, "parts": self._parts}).encode()
@@ -206,17 +202,50 @@ class _SlotWriter:
 class NodeSnapshot(Checkpoint):
     """It lists the arrays of all nodes, and reads those of this one, until its slot is written again."""
 
-    def __init__(self, files: Mapping[Path, Index], listed: Listed, on_unreadable: Callable[[str], None]) -> None:
-        """`files`: those of the ranks of this node."""
+    def __init__(
+        self, files: Mapping[Path, Index], own: Path, listed: Listed, on_unreadable: Callable[[str], None]
+    ) -> None:
+        """`files`: those of the ranks of this node; `own` is among them."""
         first, index = next(iter(files.items()))
         self.path, self.step, self.state = first.parent, index["identity"][0], index["state"]
         self.arrays = {name: StoredArray(dtype, shape) for name, (dtype, shape, _) in listed.items()}
         self._numbers = {name: number for name, (*_, number) in listed.items() if number}
-        self._on_unreadable = on_unreadable
+        self._on_unreadable, self._own, self._first = on_unreadable, own, first
+        self._fetched, self._fetched_bytes = first.with_name(_FETCHED), 0
         self._boxes: defaultdict[str, list[tuple[Slices, Path, int]]] = defaultdict(list)
         for file, index in files.items():
             for part in index["parts"]:
                 self._boxes[part["name"]].append((tuple(slice(*cut) for cut in part["box"]), file, part["position"]))
+
+    def fetch(self, names: Iterable[str], comm: Communicator) -> None:
+        """Copy what this node lacks of these arrays from the others, one array at a time. All ranks.
+
+        If there is no room for that, `read` fails.
+        """
+        lacking = {name for name in names if self._is_partial(name)}
+        gathered = comm.gather_objects((self._first, lacking))
+        here = set().union(*(names for node, names in gathered if node == self._first))
+        for name in sorted(set().union(*(names for _, names in gathered))):
+            own = {repr(box): box for box, path, _ in self._boxes[name] if path == self._own}
+            senders = {key: rank for rank, keys in enumerate(comm.gather_objects([*own])) for key in keys}
+            sent = [(box, self.read(name, box)) for key, box in own.items() if senders[key] == comm.rank]
+            for box, values in chain(*comm.gather_objects(sent)):
+                if name in here:
+                    self._keep(name, box, values)
+        comm.idle_barrier()
+
+    def _is_partial(self, name: str) -> bool:
+        sizes = {repr(box): prod(_shape(box)) for box, _, _ in self._boxes[name]}
+        return name not in self._numbers and sum(sizes.values()) < prod(self.arrays[name].shape)
+
+    def _keep(self, name: str, box: Slices, values: np.ndarray) -> None:
+        if self._own == self._first:
+            with suppress(OSError), self._fetched.open("ab" if self._fetched_bytes else "wb") as file:
+                _check_room(self._fetched.parent, values.nbytes, 1)
+                if file.tell() == self._fetched_bytes:  # after a failure the file stays too short for `read`
+                    file.write(values.reshape(-1).view(np.uint8).data)
+        self._boxes[name].append((box, self._fetched, self._fetched_bytes))
+        self._fetched_bytes += values.nbytes
 
     def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
         """See `Checkpoint.read`."""
@@ -241,6 +270,14 @@ class NodeSnapshot(Checkpoint):
             Path(self.path, _UNUSABLE).write_text(why, encoding="utf-8")
         self._on_unreadable(cause := f"the snapshot of step {self.step} cannot be used: {why}")
         raise UnreadableSnapshotError(cause)
+
+
+def _check_room(folder: Path, needed: int, num_ranks: int) -> None:
+    """Raises OSError. MPI and the workers of loaders map files there, and would die if it were full."""
+    in_folder = shutil.disk_usage(folder).free / num_ranks / 2
+    if needed > (spare := min(in_folder, spare_bytes(num_ranks))):
+        where = "this file system" if spare == in_folder else "the memory of the node"
+        raise OSError(errno.ENOSPC, f"a rank needs {size(needed)} more, and {where} can spare it {size(spare)}")
 
 
 def _shape(box: Slices) -> tuple[int, ...]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.checkpoint.node_memory import NodeSnapshot
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
 from hpctrain.layout.shards import Slices
@@ -78,6 +79,12 @@ class ModelState:
         for segment in self.synchronizer.state.replica():
             yield replace(segment, name=f"{self._own_kind}/{segment.name}")
 
+    def _saved_by_others(self, names: Iterable[str]) -> list[str]:
+        """Arrays of which this rank may load more than it saves: weights with sharded master copies, and tied ones."""
+        synchronizer = self.synchronizer
+        whole = () if synchronizer.plan.weight_sync.on_demand else {f"model/{name}" for name in synchronizer.trained}
+        return [self.prefix + name for name in names if name in whole or synchronizer.state.is_counted_elsewhere(name)]
+
     def load(self, checkpoint: Checkpoint, layout: Mapping[str, Any]) -> tuple[str, ...]:
         """Load a checkpoint of any run with this model; returns notes for the user, the same on every rank.
 
@@ -87,6 +94,8 @@ class ModelState:
         """
         synchronizer, now = self.synchronizer, self.layout()
         common = ArraysBelow(checkpoint, self.prefix)
+        if isinstance(checkpoint, NodeSnapshot):
+            checkpoint.fetch(self._saved_by_others(common.arrays), synchronizer.plan.world.comm)
         if not any(name.startswith("rank-") for name in common.arrays):
             synchronizer.state.load_full_state(common)
             return ()

@@ -124,12 +124,15 @@ def slow(*values):
             "parallel.strategy=central",
             "parallel.strategy=parameter_server",
             "parallel.pipeline={ranks} model.hidden=[12,12,12,12]",
+            "parallel.pipeline={ranks} model.kind=transformer model.tied=true model.layers=4 "
+            "model.width=16 data.context=6 data.source=text data.path={text}",
+            "parallel.shard=optimizer model.engine=numpy",
             "parallel.tensor={ranks} model.hidden=[12,12]",
         ),
     ],
 )
-def test_a_job_has_the_same_bits_with_saves_at_each_step_and_a_restart(launch, nodes, folder, settings):
-    settings = settings.format(ranks=nodes.size).split()
+def test_a_job_has_the_same_bits_with_saves_at_each_step_and_a_restart(launch, nodes, folder, text, settings):
+    settings = settings.format(ranks=nodes.size, text=text).split()
     undisturbed = job(launch(nodes), folder / "plain", *settings, "checkpoint.snapshot_seconds=0").summary
     settings += [SNAPSHOTS, BACKGROUND, "checkpoint.every_steps=2"]
     with pytest.raises(KilledError):
