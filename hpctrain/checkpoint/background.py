@@ -64,7 +64,7 @@ class BackgroundSave:
     Attributes:
         step: of the checkpoint.
         seconds: for which this rank has worked on it, in either thread.
-        lacking_bytes: for which this rank had no memory, and which it has written at once.
+        lacking_bytes: for which each rank had no memory, and which it has written at once.
     """
 
     def __init__(
@@ -72,16 +72,17 @@ class BackgroundSave:
     ) -> None:
         """Returns when training may change the arrays."""
         self._comm, self._draft, self._keep = comm, draft, keep
-        self.step, self.seconds, self.lacking_bytes = draft.step, 0.0, 0
+        self.step, self.seconds, lacking = draft.step, 0.0, 0
         self._written: list[WrittenFiles] = []
         self._copies: list[CheckpointSnapshot] = []
         for snapshot in snapshots:
             if copy := buffers.copy(len(self._copies) + len(self._written), snapshot):
                 self._copies.append(copy)
             else:
-                self.lacking_bytes += snapshot.num_bytes
+                lacking += snapshot.num_bytes
                 self._written.append(write(draft, snapshot))
             del snapshot  # before the next one is made
+        self.lacking_bytes = comm.gather_objects(lacking)  # first, so that no thread slows the copy of another rank
         self._thread = ThreadPoolExecutor(1, "background-save")
         self._writing = self._start(self._write)
         self._publishing: Future[Location] | None = None
@@ -119,16 +120,16 @@ class BackgroundSave:
     def advance(self) -> Location | None:
         """Where it is, if it is published. Only waits after a failure, to raise the errors of `publish`. All ranks."""
         busy, failed = zip(*self._comm.gather_objects((self._is_busy, self._has_failed)), strict=True)
-        if any(failed) or (self._publishing and not busy[0]):
+        if any(failed):
             return self.wait()
+        if self._publishing and not busy[0]:
+            return self._location(self._publishing)
         self._awaited_rank = busy.index(True) if any(busy) else 0
         if not any(busy):
             self._publish()
         return None
 
     def _publish(self) -> Future[Location]:
-        self._writing.result()
-        self._comm.idle_barrier()
         written = [files for of_rank in self._comm.gather_objects(self._written, root=0) for files in of_rank]
         self._publishing = self._start(
             lambda: "" if self._comm.rank else publish(Solo(), self._draft, written, self._keep)
@@ -137,9 +138,16 @@ class BackgroundSave:
 
     def wait(self) -> Location:
         """Where it is published. Raises the errors of `publish`. All ranks."""
-        comm, publishing = self._comm, self._publishing or self._publish()
+        self._writing.result()
+        self._comm.idle_barrier()
+        publishing = self._publishing or self._publish()
         self.close()
-        comm.idle_barrier()
+        self._comm.idle_barrier()
+        return self._location(publishing)
+
+    def _location(self, publishing: Future[Location]) -> Location:
+        comm = self._comm
+        self.close()
         return RankGroup(comm.rank, comm.size, comm.gather_objects).collect(publishing.result)[0]
 
     def close(self) -> None:

@@ -189,7 +189,7 @@ class CheckpointSaver:
         draft = self._begin(step, state)
         with closing(snapshots):
             self._in_flight = BackgroundSave(self.comm, draft, snapshots, self._buffers, self.settings.keep)
-        lacking = self.comm.gather_objects(self._in_flight.lacking_bytes)
+        lacking = self._in_flight.lacking_bytes
         self._interval.cost = self._interval.elapsed
         if most := max(lacking):
             self._in_background = False
