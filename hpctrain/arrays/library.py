@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from typing import Any, Protocol, cast
+from typing import Any, ClassVar, Protocol, cast
 
 import numpy as np
 
@@ -160,9 +160,12 @@ def on_host(array: Any) -> np.ndarray:
 class OnHost:
     """A NumPy view of an array of any library; only the parts that are read are copied to the host."""
 
+    _dtypes: ClassVar[dict[tuple[type, Any], np.dtype[Any]]] = {}  # training waits while a save lists all arrays
+
     def __init__(self, array: Any) -> None:
-        self.shape = tuple(array.shape)
-        self.dtype = on_host(array.reshape(-1)[:0]).dtype
+        if (kind := (type(array), array.dtype)) not in self._dtypes:
+            self._dtypes[kind] = on_host(array.reshape(-1)[:0]).dtype
+        self.shape, self.dtype = tuple(array.shape), self._dtypes[kind]
         self._array = array
 
     def __getitem__(self, rows: Any) -> np.ndarray:

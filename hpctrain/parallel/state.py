@@ -24,7 +24,7 @@ from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import CheckpointError, CommunicationError
-from hpctrain.layout.parts import Part, Parts, held_shape, num_holders, places
+from hpctrain.layout.parts import Parts, held_shape, num_holders, places
 from hpctrain.layout.shards import Shard, Slices, boxes_in_order, whole
 
 
@@ -56,11 +56,11 @@ class Segment:
 
     def boxes(self) -> Iterator[tuple[Slices, OnHost]]:
         """The same elements as boxes of the whole array, each with its values, in its shape. Copies nothing."""
-        parts = self.parts or tuple(map(Part.whole, self.global_shape))
-        for box, values in self._held_boxes(held_shape(parts)):
-            if not prod(values.shape):
+        for box, values in self._held_boxes(held_shape(self.parts) if self.parts else tuple(self.global_shape)):
+            if not self.parts or not prod(values.shape):
                 yield box, OnHost(values)
-            for there, here in places(parts, box):
+                continue
+            for there, here in places(self.parts, box):
                 yield there, OnHost(values[*here, ...])
 
     def _held_boxes(self, shape: tuple[int, ...]) -> Iterator[tuple[Slices, Any]]:

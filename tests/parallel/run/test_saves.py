@@ -127,7 +127,7 @@ def slow(*values):
             "parallel.pipeline={ranks} model.kind=transformer model.tied=true model.layers=4 "
             "model.width=16 data.context=6 data.source=text data.path={text}",
             "parallel.shard=optimizer model.engine=numpy",
-            "parallel.tensor={ranks} model.hidden=[12,12]",
+            "parallel.tensor={ranks} model.hidden=[12,12] parallel.order=[tensor,domain,experts,data,pipeline]",
         ),
     ],
 )

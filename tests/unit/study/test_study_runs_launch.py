@@ -103,7 +103,8 @@ def test_a_launcher_starts_ranks_where_slurm_has_cores(tmp_path: Path, monkeypat
 def test_a_command_is_a_line_of_shell(tmp_path: Path) -> None:
     plan = plan_of(tmp_path, overrides=("run.name=a", "model.channels=[4, 8]"), ranks=(2,))
     line = command_of(plan, plan.runs[0], Path("out dir"))
-    assert line.startswith("mpirun -n 2 python -m hpctrain.train run.threads=1 run.name=a 'model.channels=[4, 8]' ")
+    settings = "checkpoint.automatic=false run.threads=1 run.name=a 'model.channels=[4, 8]'"
+    assert line.startswith(f"mpirun -n 2 python -m hpctrain.train {settings} ")
     assert line.endswith(" 'run.dir=out dir/runs/strong-2-ranks-1'")
 
 
