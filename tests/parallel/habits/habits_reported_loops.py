@@ -244,7 +244,7 @@ def load_some_weights(model, optimizer, loop):
     loop.train()
 
 
-@habit(model=language_model, data=tokens)
+@habit(model=language_model, data=tokens, settings={"bucket_bytes": 256})
 def generate_between_steps(model, optimizer, loop):
     """Generate tokens between steps, for longer on one replica.
 

@@ -16,11 +16,12 @@ Launch = Callable[..., Any]
 
 
 @pytest.fixture
-def emulated(repository: Path, tmp_path: Path) -> dict[str, str]:
+def emulated(emulated_gpus: dict[str, str], repository: Path, tmp_path: Path) -> dict[str, str]:
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho emulated; echo emulated\n")
     (tmp_path / "nvidia-smi").chmod(0o755)
     return {
-        "PYTHONPATH": f"{repository}:{repository}/tests/without_gpu/cuda_emulator/autoload",
+        **emulated_gpus,
+        "PYTHONPATH": f"{repository}:{emulated_gpus['PYTHONPATH']}",
         "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
 
