@@ -6,6 +6,7 @@ import platform
 import subprocess
 import sys
 from dataclasses import asdict
+from functools import cache
 from importlib import metadata
 from typing import Any
 
@@ -52,6 +53,7 @@ def environment_facts(comm: Communicator, launcher: Launcher) -> dict[str, Any]:
     }
 
 
+@cache
 def package_versions() -> dict[str, str]:
     """Versions of the packages that matter, of those that are installed. None of them is imported."""
     versions = {}

@@ -18,7 +18,10 @@ from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 
 # Slow to import, and without an effect that depends on when they are.
-_IMPORTED_AHEAD = re.compile(r"numpy|torch|torch\._dynamo|hpctrain\.(train|run|parallel|models|data)\.(?!__main__).*")
+_IMPORTED_AHEAD = re.compile(
+    r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
+    r"|hpctrain\.(train|run|parallel|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
+)
 
 
 class SupervisedRun(Reporter):

@@ -49,6 +49,10 @@ def _import_ahead(own: Supervision, launcher: Launcher) -> None:
     with threads_for_imports(launcher):
         for module in own.read_orders().imports:
             import_module(module)
+    if launcher.rank == 0:
+        from hpctrain.launch.environment_json import package_versions  # imports NumPy
+
+        package_versions()
     gc.freeze()  # each full collection would visit all these objects, and after a fork copy their pages
     gc.enable()
 

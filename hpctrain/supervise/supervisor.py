@@ -166,7 +166,7 @@ class Supervisor:
         """It may be full or away only for a while. The folder of the orders may be on it."""
         try:
             Supervision(self._folder, 0).write_orders(self._orders)
-            seconds = _SECONDS_FOR_THE_DISK[self._idle_starts] * any(error in cause for error in _DISK_ERRORS)
+            seconds = _SECONDS_FOR_THE_DISK[self._idle_starts] * _blames_disk(cause)
         except HpctrainError:
             seconds = _SECONDS_FOR_THE_DISK[-1]
         if seconds:
@@ -261,7 +261,8 @@ class Supervisor:
             return 0
         if outcome.status == "preempted" or (code == STOPPED and outcome.status != "failed"):
             return STOPPED
-        if code == BAD_INPUT or (code != 0 and outcome.failure.get("exit_code") == BAD_INPUT):
+        is_refused = code == BAD_INPUT or (code != 0 and outcome.failure.get("exit_code") == BAD_INPUT)
+        if is_refused and not (self._orders.runs and _blames_disk(_error_of(outcome))):  # that disk has worked before
             if launch.placement.ranks < policy.ranks and not outcome.step:
                 return _said(f"the run cannot be continued on {launch.placement.ranks} ranks", STOPPED)
             return BAD_INPUT
@@ -342,6 +343,10 @@ def _wait_a_moment(launch: Launch) -> int | None:
         if (code := launch.exit_code(_FAILURE_SECONDS)) is not None or version_of(launch.files.failure_file) != known:
             break
     return code
+
+
+def _blames_disk(cause: str) -> bool:
+    return any(error in cause for error in _DISK_ERRORS)
 
 
 def _error_of(outcome: Outcome) -> str:

@@ -87,8 +87,9 @@ def test_a_job_that_has_saved_for_a_stop_is_not_waited_for(supervise, monkeypatc
 
 def test_it_waits_for_a_full_disk(supervise, monkeypatch, capsys):
     monkeypatch.setattr("hpctrain.supervise.supervisor._SECONDS_FOR_THE_DISK", (0, 0.01, 0.02))
-    full = """echo '{"cause": "No space left on device"}' >$HPCTRAIN_SUPERVISOR/failure-$launch.json; exit 1"""
-    assert supervise(full)[0] == 1
+    full = """echo '{"cause": "No space left on device"}' >$HPCTRAIN_SUPERVISOR/failure-$launch.json"""
+    assert supervise(f"{full}; exit 2") == (2, ["6 a,b,c"])
+    assert supervise(f"opens; [ $launch = 3 ] && says completed; {full}; exit $launch")[0] == 0
     assert capsys.readouterr().err.count("s for the disk") == 2
 
 
