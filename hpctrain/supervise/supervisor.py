@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import sys
 import time
 from contextlib import suppress
@@ -351,7 +352,8 @@ def _blames_disk(cause: str) -> bool:
 
 def _error_of(outcome: Outcome) -> str:
     if outcome.failure:
-        return str(outcome.failure["cause"]).partition("\n")[0]
+        cause = str(outcome.failure["cause"]).partition("\n")[0]
+        return re.sub(r" \(process \d+\)", "", cause)  # reports count equal causes
     when = "after" if outcome.status else "in" if outcome.runs else "before"
     return f"the launcher {describe_exit(outcome.code or 0)} {when} the run"
 

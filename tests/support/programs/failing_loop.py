@@ -22,7 +22,7 @@ def fail(how):
     elif how == "input":
         raise hpctrain.DataError("sample 7 is no image")
     elif how == "standby":
-        while not any(b"supervise.standby" in line for line in children_of_supervisor()):
+        while "--fork" not in sys.orig_argv and not any(b"supervise.standby" in line for line in beside_launcher()):
             time.sleep(0.1)
         fail("kill")
     elif how == "pause":
@@ -32,10 +32,10 @@ def fail(how):
     threading.Event().wait()
 
 
-def children_of_supervisor():
+def beside_launcher():
     supervisor = Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1]
     children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split()
-    return [Path(f"/proc/{child}/cmdline").read_bytes() for child in children]
+    return [Path(f"/proc/{child}/cmdline").read_bytes() for child in children if int(child) != os.getppid()]
 
 
 with hpctrain.Run("loop", "checkpoint.every_steps=4", "run.curves=false") as run:
