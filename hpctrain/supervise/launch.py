@@ -80,7 +80,8 @@ class Launch:
             raise EnvironmentProblem(f"{command[0]} cannot be started: {error.strerror}; see --launcher") from error
 
     def _command(self, program: Program, variables: Mapping[str, str], *, is_standby: bool) -> list[str]:
-        python, *words = [*program.python, *(_STANDBY if is_standby else ()), *program.words]
+        python, *words = program.python
+        words += [*(_STANDBY if is_standby else ()), *program.words]
         if self._is_local:
             return [python, "-m", "hpctrain.local", "-n", str(self.placement.ranks), *words]
         memory = memory_of(self._name, self.files.launch)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shutil
 import sys
 import time
 from contextlib import suppress
@@ -49,6 +50,7 @@ _SECONDS_OF_SET_UP = 600.0  # a script that fails after more, before its run, wo
 _SECONDS_TO_OPEN = 3600.0  # for the ranks of a job to connect
 _SECONDS_FOR_THE_DISK = (0, 10, 40)  # by the starts without progress, which would all be spent in a short outage
 _DISK_ERRORS = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)))
+_FULL_BYTES = 2**20  # of free space; ranks that end give some back
 _STANDBY_BYTES = 2**30  # free memory for each standby rank, which takes about a third of it
 
 
@@ -95,6 +97,9 @@ class Outcome:
         if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) != runs[-1].old_summary:
             summary = read_json_object(path)
         failure = read_json_object(files.failure_file)
+        with suppress(OSError):
+            if code and not failure and shutil.disk_usage(files.folder).free < _FULL_BYTES:  # no rank could tell
+                failure = {"cause": f"{files.folder.parent}: {os.strerror(errno.ENOSPC)}"}
         return cls(code, "", runs, summary or {}, failure or {}, *files.read_progress(), seconds)
 
     @property
@@ -134,7 +139,7 @@ class Supervisor:
                     if (code := self._judge(launch, outcome)) is not None:
                         return code
                     launch.files.remove_files()
-                    self._wait_for_disk(outcome.cause)
+                    self._wait_for_disk(_SECONDS_FOR_THE_DISK[self._idle_starts] * _blames_disk(outcome.cause))
                     if self._stop:
                         return STOPPED
         finally:
@@ -152,7 +157,7 @@ class Supervisor:
             standby.files = self._next_files()
         files = standby.files if standby else self._next_files()
         self._orders.launch = files.launch
-        files.write_orders(self._orders)
+        self._give_orders(files)
         if isinstance(standby, ForkServer):
             standby.fork()
         return standby or Launch(self._name, files, self._program, placement)
@@ -163,13 +168,15 @@ class Supervisor:
         else:
             launch.end()
 
-    def _wait_for_disk(self, cause: str) -> None:
-        """It may be full or away only for a while. The folder of the orders may be on it."""
-        try:
-            Supervision(self._folder, 0).write_orders(self._orders)
-            seconds = _SECONDS_FOR_THE_DISK[self._idle_starts] * _blames_disk(cause)
-        except HpctrainError:
-            seconds = _SECONDS_FOR_THE_DISK[-1]
+    def _give_orders(self, files: Supervision) -> None:
+        for seconds in _SECONDS_FOR_THE_DISK[1:] if self._orders.restarts else ():
+            with suppress(HpctrainError):
+                return files.write_orders(self._orders)
+            self._wait_for_disk(seconds)
+        return files.write_orders(self._orders)
+
+    def _wait_for_disk(self, seconds: float) -> None:
+        """It may be full or away only for a while."""
         if seconds:
             _said(f"waits {seconds} s for the disk")
         deadline = time.monotonic() + seconds

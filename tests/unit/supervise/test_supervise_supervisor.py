@@ -93,6 +93,22 @@ def test_it_waits_for_a_full_disk(supervise, monkeypatch, capsys):
     assert capsys.readouterr().err.count("s for the disk") == 2
 
 
+def test_it_waits_if_its_own_folder_is_full(supervise, monkeypatch, tmp_path, capsys):
+    waits = []
+
+    def wait(_, seconds):
+        waits.append(seconds)
+        if len(waits) == 2:
+            next(tmp_path.glob(".supervisor-*/orders.json")).rmdir()
+
+    monkeypatch.setattr("hpctrain.supervise.supervisor._FULL_BYTES", 2**70)
+    monkeypatch.setattr("hpctrain.supervise.supervisor.Supervisor._wait_for_disk", wait)
+    blocks = "cd $HPCTRAIN_SUPERVISOR; rm orders.json; mkdir orders.json; exit 1"
+    assert supervise(f"[ $launch = 2 ] && says completed && exit; {blocks}")[0] == 0
+    assert waits == [10, 10]
+    assert "No space left on device; restart 1" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("earlier", ["completed", "preempted"])
 def test_the_summary_of_an_earlier_start_does_not_count(supervise, earlier):
     supervise(f"says {earlier}")
