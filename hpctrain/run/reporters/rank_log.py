@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -30,6 +31,11 @@ class _LogFile(logging.FileHandler):
         """Drop a line that the disk does not take: the next file of the run reports why, without a traceback."""
         if not isinstance(sys.exception(), OSError):
             super().handleError(record)
+
+    def close(self) -> None:
+        """The same for the last lines: their error would hide that of the run."""
+        with suppress(OSError):
+            super().close()
 
 
 def log_file(path: Path) -> logging.Handler:

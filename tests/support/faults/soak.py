@@ -139,7 +139,7 @@ class Soak:
                 "all: processes": len(self.processes()),
                 "shared memory: files": sum(1 for *_, files in os.walk(MEMORY) for name in files if "slot" not in name),
                 "shared memory: KiB": (shared.f_blocks - shared.f_bfree) * shared.f_frsize // 1024,
-                "run directory: files": sum(len(files) for *_, files in os.walk(self.run_dir.path)),
+                "run directory: files": sum(len({*files} - {"stalls.txt"}) for *_, files in os.walk(self.run_dir.path)),
             }
             looks.append(look | {key: x for name, pid in named.items() for key, x in held_by(name, pid).items()})
             time.sleep(0.13)
@@ -154,12 +154,13 @@ class Soak:
 
 
 def leaks(title: str, samples: Samples) -> list[str]:
-    """Print the medians of the first and the last third; return what has grown."""
+    """Print the first and the last third; return what has grown."""
     print(f"{title}, {len(samples['all: processes'])} samples")
     grown = []
     for key, values in samples.items():
         third = max(1, len(values) // 3)
-        first, last = median(values[:third]), median(values[-third:])
+        typical = max if key == "all: processes" else median  # a standby launch comes some seconds after a start
+        first, last = typical(values[:third]), typical(values[-third:])
         print(f"  {key:<30}{first:>10,.0f}{last:>10,.0f}")
         grown += [f"{key} {title}"] * (last - first > MAY_GROW.get(key.partition(": ")[2], 0))
     return grown

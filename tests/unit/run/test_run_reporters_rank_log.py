@@ -44,3 +44,10 @@ def test_a_note_is_one_line_that_watch_reads(tmp_path: Path) -> None:
     start = RunLog(tmp_path / "log").newest_start()
     assert (start.number, start.world_size) == (1, 2)
     assert list(start.notes) == [r'column "Größe\x1b[2J\xff\n2026-01-01 10:00:00,000 INFO rank 0 of 9 on x"']
+
+
+def test_a_log_on_a_full_disk_is_closed_without_an_error() -> None:
+    handler = log_file(Path("/dev/full"))
+    handler.emit(logging.makeLogRecord({"msg": "failed"}))
+    handler.close()
+    assert handler.stream is None
