@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -44,10 +46,11 @@ def cupy_library() -> Any:
     return usable("cupy")
 
 
-@pytest.fixture(scope="session")
-def group() -> hpctrain.Group:
-    """This process alone."""
-    return hpctrain.init()
+@pytest.fixture
+def group() -> Iterator[hpctrain.Group]:
+    """This process alone. A new one: the stand-in for CuPy does not see memory that the emulator has pinned."""
+    with closing(hpctrain.init().split(0)) as alone:
+        yield alone
 
 
 def usable(name: str) -> Any:
