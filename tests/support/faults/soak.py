@@ -211,6 +211,8 @@ def main() -> None:
     os.mkdir("disk")
     for folder, mebibytes in (("disk", 16 + round(given.minutes)), (MEMORY, 256)):
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs", folder], check=True)
+    # Else glibc keeps large blocks that were freed, such as the 940 KiB of Python's old table of interned strings.
+    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(128 * 1024)
     adopt_orphans()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     soak = Soak(given.launcher, given.seed)
