@@ -10,6 +10,7 @@ marker          rank 0: a link to the file that marks its run directory as super
 from __future__ import annotations
 
 import json
+import re
 import socket
 import struct
 from contextlib import suppress
@@ -21,6 +22,7 @@ from typing import Any
 from hpctrain.launch.environment import supervision_variables
 from hpctrain.whole_file import read_json_object, write_json
 
+_FILES_OF_MPICH = re.compile(r" (/dev/shm/mpich_\w+)$", re.MULTILINE)
 PROGRESS = struct.Struct("=qq")
 
 
@@ -118,6 +120,13 @@ class Supervision:
             with suppress(OSError):
                 link.symlink_to(marker)
                 marker.touch()
+
+    def link_files_of_mpi(self) -> None:
+        """MPICH removes its shared memory only at a clean end. By these links `sweep` finds it. Each rank."""
+        maps = Path("/proc/self/maps").read_text(errors="replace") if self.memory else ""
+        for file in map(Path, set(_FILES_OF_MPICH.findall(maps))):
+            with suppress(OSError):  # another rank has made the link
+                Path(self.memory, f"launch-{self.launch}", file.name).symlink_to(file)
 
     def read_orders(self) -> Orders:
         """The newest."""

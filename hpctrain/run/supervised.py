@@ -39,6 +39,7 @@ class SupervisedRun(Reporter):
         self._run = OpenedRun(str(run_dir.path.resolve()), resumes, *versions, settings.comm.stall_seconds)
         place = len(supervision.runs)
         supervision.runs.append(self._run)
+        supervision.link_files_of_mpi()
         if rank:
             return
         if place:

@@ -48,6 +48,9 @@ def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
         if time.monotonic() - began > _SECONDS_TO_DIE:
             break
         time.sleep(0.01)
+    for link in memory_of(name).glob(f"launch-{'*' if launch is None else launch}/mpich_*"):
+        with suppress(OSError):
+            (MEMORY / link.name).unlink()
     shutil.rmtree(memory_of(name, launch), ignore_errors=True)
     return not dying
 

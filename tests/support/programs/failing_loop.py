@@ -40,6 +40,7 @@ def beside_launcher():
 
 with hpctrain.Run("loop", "checkpoint.every_steps=4", "run.curves=false") as run:
     Path(f"launch-{os.getpid()}").write_text(f"{os.environ['HPCTRAIN_LAUNCH']} {' '.join(sys.orig_argv)}")
+    Path(f"maps-{os.getpid()}").write_bytes(Path("/proc/self/maps").read_bytes())
     total = np.zeros(1)
     run.track(total=total)
     for step in run.steps(20):

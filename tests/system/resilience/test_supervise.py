@@ -112,3 +112,16 @@ def test_forked_ranks_continue_a_loop_with_workers_and_a_fit(launch, tmp_path):
     semaphores = (tmp_path / "killed in the loop").read_text().split()
     assert semaphores
     assert not [*filter(os.path.exists, semaphores), *tmp_path.rglob(".supervised")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mpi", ["openmpi", "mpich"])
+def test_no_shared_memory_of_mpi_outlives_a_killed_launcher(launch, tmp_path, mpich_venv, mpi):
+    how = {"venv": mpich_venv} if mpi == "mpich" else {}
+    options = ("--launcher", "mpirun", "comm.stall_seconds=5")  # MPICH's does not notice that its proxy is gone
+    done = launch(*SUPERVISE, *options, "--", LOOP, "kill@5", "launcher@9", cwd=tmp_path, **how)
+    assert (done.returncode, summary(tmp_path)["final"]["total"]) == (0, TOTAL), done.stderr
+    words = {word for maps in tmp_path.glob("maps-*") for word in maps.read_text().split()}
+    mapped = [Path(word) for word in words if word.startswith("/dev/shm/")]
+    assert mapped
+    assert not [path for path in mapped if path.exists()]
