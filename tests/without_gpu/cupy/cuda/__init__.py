@@ -259,7 +259,8 @@ class Stream:
 
     def synchronize(self) -> None:
         TOTALS["waited"] += 1
-        self._queue.finish(self._queue.length)
+        for queue, number in self._queue.so_far().items():  # also the events that it waits for
+            queue.finish(number)
 
     def record(self, event: Event | None = None) -> Event:
         event = event or Event()
