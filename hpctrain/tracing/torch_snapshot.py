@@ -29,10 +29,10 @@ class Stamp(NamedTuple):
     @classmethod
     def of(cls, tensor: torch.Tensor) -> Stamp:
         """The stamp of a tensor in its current state."""
-        is_permuted = not (tensor.is_contiguous() or tensor.is_sparse or 0 in tensor.stride())
-        stored = tensor.detach().permute(axes_in_memory(tensor)) if is_permuted else tensor
-        can_look = not tensor.is_meta and stored.is_contiguous()
-        stored = stored.detach()  # afterwards: that of another stage's expanded buffer would seem dense
+        stored = tensor.detach()  # on the device "meta" if another stage has its values
+        if not (stored.is_contiguous() or stored.is_sparse):
+            stored = stored.permute(axes_in_memory(stored))
+        can_look = not stored.is_meta and stored.is_contiguous()
         sampled = stored.view(-1)[:: max(1, tensor.numel() // _SAMPLED)] if can_look else torch.empty(0, device="cpu")
         return cls(tensor, tensor._version, tensor.data_ptr(), sampled, sampled.clone())
 
