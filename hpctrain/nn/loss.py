@@ -4,17 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
+from inspect import unwrap
 from math import prod
-from typing import Any
+from typing import Any, ParamSpec
 
 from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.errors import DataError, ModelError
 from hpctrain.nn.module import Array, ArrayModule
 from hpctrain.nn.tensor_axis import TensorAxis
 
+P = ParamSpec("P")
+
 Scalar = Any
-"""A float; for CuPy a 0-D array, so that the host does not wait for the GPU before the backward pass."""
+"""A float. In `LOSSES`, with CuPy, a 0-D array: a job does not wait for its GPU before the backward pass."""
+
+
+def _with_floats(loss: Callable[P, tuple[Any, ...]]) -> Callable[P, tuple[Any, ...]]:
+    """For a user's loop, which gets the sums as numbers; `unwrap` leaves them on the GPU."""
+
+    @wraps(loss)
+    def read(*arguments: P.args, **options: P.kwargs) -> tuple[Any, ...]:
+        total, gradient, *others = loss(*arguments, **options)
+        return float(total), gradient, *(None if other is None else float(other) for other in others)
+
+    return read
 
 
 @dataclass(frozen=True)
@@ -35,6 +49,7 @@ class Loss:
     check_targets: Callable[[Any], None] = lambda targets: None
 
 
+@_with_floats
 def cross_entropy(
     xp: ArrayModule, logits: Array, targets: Array, label_smoothing: float = 0.0, weights: Array | None = None
 ) -> tuple[Scalar, Array, Scalar]:
@@ -157,6 +172,7 @@ def split_cross_entropy(
     return as_scalar(losses.sum()) / positions, gradient.reshape(shape), num_correct / positions
 
 
+@_with_floats
 def binary_cross_entropy(
     xp: ArrayModule, logits: Array, targets: Array, weights: Array | None = None, *, check: bool = True
 ) -> tuple[Scalar, Array, Scalar]:
@@ -186,6 +202,7 @@ def check_binary(targets: Any) -> None:
         )
 
 
+@_with_floats
 def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, None]:
     """The squared error, averaged over the outputs of a sample and summed over samples.
 
@@ -208,6 +225,7 @@ def mean_squared_error(xp: ArrayModule, outputs: Array, targets: Array) -> tuple
     return loss, difference * (2 / num_outputs), None
 
 
+@_with_floats
 def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, Scalar]:
     """The squared error of `mean_squared_error`, and a relative error that does not depend on units.
 
@@ -216,11 +234,12 @@ def reconstruction(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Sca
     Returns the sum of the samples' losses, its gradient with respect to the outputs, and the sum over samples of
     |output - target| / |target| (of |output - target| if the target is 0).
     """
-    loss, gradient, _ = mean_squared_error(xp, outputs, targets)
+    loss, gradient, _ = unwrap(mean_squared_error)(xp, outputs, targets)
     distances, lengths = (xp.sqrt(xp.square(its).sum(axis=1)) for its in (outputs - targets, targets))
     return loss, gradient, as_scalar((distances / (lengths + (lengths == 0))).sum(dtype="float64"))
 
 
+@_with_floats
 def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar, Array, Scalar, Scalar, Scalar]:
     """The sum of the losses of the three models in `hpctrain.nn.adversarial`.
 
@@ -240,19 +259,19 @@ def adversarial(xp: ArrayModule, outputs: Array, targets: Array) -> tuple[Scalar
     gradient = xp.zeros_like(outputs)
     gradient[:, :3] = signs * (xp.tanh(signed * 0.5) * 0.5 + 0.5)
     of_real, of_drawn = outputs[:, 3 : 3 + num_classes], outputs[:, 3 + num_classes :]
-    loss, gradient[:, 3 : 3 + num_classes], num_right = cross_entropy(xp, of_real, targets)
+    loss, gradient[:, 3 : 3 + num_classes], num_right = unwrap(cross_entropy)(xp, of_real, targets)
     loss += as_scalar(losses.sum(dtype="float64"))
     num_as_asked = as_scalar((of_drawn.argmax(axis=1) == targets).sum())
     return loss, gradient, num_as_asked, num_right, as_scalar(losses[:, 2].sum(dtype="float64"))
 
 
 LOSSES: Mapping[str, Loss] = {
-    "adversarial": Loss(adversarial, ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
+    "adversarial": Loss(unwrap(adversarial), ("loss", "accuracy", "classifier_accuracy", "generator_loss")),
     "binary_cross_entropy": Loss(
-        partial(binary_cross_entropy, check=False), ("loss", "accuracy"), check_targets=check_binary
+        partial(unwrap(binary_cross_entropy), check=False), ("loss", "accuracy"), check_targets=check_binary
     ),
-    "cross_entropy": Loss(cross_entropy, ("loss", "accuracy")),
-    "mse": Loss(mean_squared_error),
-    "reconstruction": Loss(reconstruction, ("loss", "reconstruction_error")),
+    "cross_entropy": Loss(unwrap(cross_entropy), ("loss", "accuracy")),
+    "mse": Loss(unwrap(mean_squared_error)),
+    "reconstruction": Loss(unwrap(reconstruction), ("loss", "reconstruction_error")),
 }
 """By the names in `hpctrain.job.sections.training`."""
