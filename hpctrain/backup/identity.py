@@ -1,6 +1,6 @@
 """backup.json in a run directory: which folder of the backup store belongs to this run.
 
-The folder of /work/runs/rain/first is rain-HASH/first.TIME.RANDOM, with the hash of /work/runs/rain: so the path alone
+The folder of /data/runs/rain/first is rain-HASH/first.TIME.RANDOM, with the hash of /data/runs/rain: so the path alone
 finds it after the directory is lost. Only the directory that drew the name writes there. One that was copied, moved or
 restored draws another, because the original may still be training.
 """
