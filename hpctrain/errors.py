@@ -35,6 +35,10 @@ class DataError(InputError):
     """A data file is missing, unreadable, or contains values that the job does not accept."""
 
 
+class AuthenticationError(InputError):
+    """An encrypted file or checkpoint was changed, cut or replaced."""
+
+
 class MeshError(InputError):
     """The requested mesh does not fit the number of ranks."""
 

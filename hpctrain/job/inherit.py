@@ -13,7 +13,7 @@ from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.source import JobSource
 from hpctrain.job.unused import REPLACES, default_of, missing_kind
 
-OF_ONE_START = frozenset({"run.dir", "run.resume", "data.changed", "parallel.error_feedback"})
+OF_ONE_START = frozenset({"run.dir", "run.resume", "data.changed", "parallel.error_feedback", "checkpoint.key_command"})
 """Settings that say how to start or continue this time. They are never inherited."""
 
 _DEGREES = tuple(f"parallel.{axis}" for axis in AXES)
@@ -42,6 +42,8 @@ def inherit(
     merged = {**recorded, **{name: plain.value(name) for name in plain.given}}
     left_out = {*OF_ONE_START, *without, *plain.given}
     left_out |= {name for name, other in REPLACES.items() if merged.get(other) != recorded.get(other)}
+    if merged.get("checkpoint.key_command") and "checkpoint.key_command" in plain.given:
+        left_out.add("checkpoint.key_file")
     if any(merged.get(name) != recorded.get(name) for name in _DEGREES):
         left_out |= {"parallel.data", "parallel.cut"}
     degrees = [plain.value(name) if name in left_out else recorded.get(name, default_of(name)) for name in _DEGREES]

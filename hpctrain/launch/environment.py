@@ -328,6 +328,16 @@ def supervision_variables(environ: MutableMapping[str, str] = os.environ) -> tup
     return environ.pop(_SUPERVISOR, ""), launch, environ.get(_NODE_MEMORY, "")
 
 
+def key_variables(environ: Mapping[str, str] = os.environ) -> list[str]:
+    """A key file, a command that prints a key, and a key; empty if not set."""
+    return [environ.get(name, "") for name in ("HPCTRAIN_KEY_FILE", "HPCTRAIN_KEY_COMMAND", "HPCTRAIN_KEY")]
+
+
+def crypt4gh_passphrase(environ: Mapping[str, str] = os.environ) -> str:
+    """That of a private key, in the variable that the program crypt4gh reads."""
+    return environ.get("C4GH_PASSPHRASE", "")
+
+
 def cxx_compiler(environ: Mapping[str, str] = os.environ) -> str:
     """The program with which `torch.compile` builds code for CPUs."""
     return environ.get("CXX", "g++")

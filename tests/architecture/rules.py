@@ -18,7 +18,9 @@ Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
 BASE = {"errors", "deprecated", "version", "formatting", "plotting", "printable", "system_calls", "url", "whole_file"}
+BASE |= {"encryption"}
 MAY_IMPORT = {
+    "encryption": set(),
     "layout": set(),
     "schedules": {"layout"},
     "job": set(),
@@ -63,7 +65,7 @@ MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup"}}  # for export, prune and restore
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup", "launch"}}  # exports, backups, keys
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.

@@ -12,7 +12,7 @@ from hpctrain.url import is_url, without_credentials
 
 
 def _absolute(place: str) -> str:
-    """A run that is continued from another directory keeps its backup."""
+    """A run that is continued from another directory keeps its backup and its key."""
     place = place.removeprefix("file://")
     return place if not place or is_url(place) else abspath(expanduser(place))
 
@@ -40,6 +40,13 @@ class Checkpoint(Section):
         "", description="a folder or an fsspec URL for verified copies, to which run.resume=auto falls back"
     )
     backup_keep: int = Field(3, ge=1, description="backup: number of newest copies to keep, besides the best")
+    encryption: Annotated[Literal["auto"] | bool, Words('"auto", true or false')] = Field(
+        "auto", description="encrypt checkpoints, snapshots and backups; auto: if key_file or key_command is set"
+    )
+    key_file: Annotated[str, AfterValidator(_absolute)] = Field(
+        "", description="your key for checkpoints and encrypted data, from `hpctrain key new FILE`"
+    )
+    key_command: str = Field("", description="a shell command that prints the key; give it at every start")
 
     @model_validator(mode="before")
     @classmethod
@@ -49,6 +56,11 @@ class Checkpoint(Section):
             return table
         given = [table[key] for key in ("every_steps", "every_minutes") if key in table]
         return {"automatic": False, **table} if given and not any(given) else table
+
+    @property
+    def is_encrypted(self) -> bool:
+        """With true, the key may also come from the environment."""
+        return bool(self.key_file or self.key_command) if self.encryption == "auto" else self.encryption
 
     @property
     def has_automatic_interval(self) -> bool:

@@ -1,0 +1,1 @@
+"""Authenticated encryption of files, and their keys: see docs/encryption.md."""
