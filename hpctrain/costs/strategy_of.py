@@ -70,7 +70,7 @@ def planned_strategy(
         STRATEGY_FACTS[parallel.strategy].shares_memory
         and parallel.gradient_sync != "replicated"
         and (parallel.compression == "none" or (several_nodes and parallel.shard == "none"))
-        and training.precision == "full"
+        and (training.precision == "full" or parallel.shard != "parameters")
         and not training.reproducible
         and not on_gpus
     )

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.arrays.library import gpu_arrays_of, library_of
+from hpctrain.arrays.library import dtype_name, gpu_arrays_of, library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.shared_memory import Mapping, joined, map_shared, shared_segments, whole_pages
 from hpctrain.parallel.data.weight_partition import NodeSlices
@@ -44,7 +44,7 @@ class NodeMemory:
         num_bytes = whole_pages(mine.stop * dtype.itemsize) - whole_pages(mine.start * dtype.itemsize)
         node, purpose = self._group.node_comm, "weights and optimizer state"
         segments = self._group.nodes.on_all_nodes(lambda: shared_segments(node, num_bytes, purpose, mapping=mapping))
-        return library_of(like).wrap(joined(segments).view(dtype)[:length])
+        return wrap_like(like, joined(segments).view(dtype)[:length])
 
     def per_rank(self, like: Any, length: int) -> tuple[Any, list[np.ndarray]]:
         """A 1-D array for each rank of the node, with the dtype of `like`.
@@ -54,7 +54,7 @@ class NodeMemory:
         dtype = host_dtype(like)
         segments = self._group.nodes.shared_memory(length * dtype.itemsize, "gradients")
         arrays = [segment.view(dtype) for segment in segments]
-        return library_of(like).wrap(arrays[self._group.local_rank]), arrays
+        return wrap_like(like, arrays[self._group.local_rank]), arrays
 
 
 @dataclass(frozen=True)
@@ -80,10 +80,18 @@ class StateMemory:
 
 
 def host_dtype(like: Any) -> np.dtype[Any]:
-    """The NumPy dtype for data in host memory that need no conversion."""
+    """The NumPy dtype for data in host memory that need no conversion; uint16 for the bits of bfloat16."""
+    if like.itemsize == 2:
+        return np.dtype(np.uint16 if dtype_name(like.dtype) == "bfloat16" else np.float16)
     view = library_of(like).view(library_of(like).empty(like, 0))
     assert view is not None, "see Plan.build: such a model does not share memory"
     return view.dtype
+
+
+def wrap_like(like: Any, memory: np.ndarray) -> Any:
+    """An array with the library and dtype of `like` that uses `memory`, which has its `host_dtype`."""
+    array = library_of(like).wrap(memory)
+    return array if array.dtype == like.dtype else array.view(like.dtype)
 
 
 # Optimizers of torch that update each element independently, so that each rank can update any part.

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.arrays.library import dtype_name
+from hpctrain.arrays.library import bits_of, dtype_name
 from hpctrain.errors import ModelError
 
 PIECE = 2**17
@@ -72,12 +72,22 @@ def channels_last_order(tensor: torch.Tensor) -> tuple[int, ...]:
 class OwnedPart:
     """The part of a bucket that this rank updates: 1-D `weights`, which begin at element `start`.
 
-    `is_apart`: the model uses a copy of them, possibly in 16 bits.
+    Attributes:
+        is_apart: the model uses a copy of them, possibly in 16 bits.
+        is_watched: changes of that copy are reported, so a step need not look for them.
+        of_node: the master weights of the whole bucket, if the node shares them: a view to which this rank may write.
     """
 
     weights: torch.Tensor
     start: int
     is_apart: bool = False
+    is_watched: bool = False
+    of_node: torch.Tensor | None = None
+
+    @property
+    def visible(self) -> OwnedPart:
+        """What this rank can read and change of these weights between steps."""
+        return self if self.of_node is None else OwnedPart(self.of_node, 0, is_apart=True)
 
     def within(self, place: ParameterPlace) -> slice:
         """The elements of the bucket that belong to both; an empty slice if there are none."""
@@ -168,7 +178,20 @@ def from_host(array: np.ndarray, like: torch.Tensor) -> torch.Tensor:
 @torch.no_grad()
 def take_over_changes(own: torch.Tensor, shown: torch.Tensor) -> None:
     """Copy changes that the user has made to `shown` into `own`, of which it was a copy, possibly in 16 bits."""
-    torch.where(shown == own.to(shown.dtype), own, shown.to(own.dtype), out=own)
+    is_long = own.is_cpu and own.dim() == 1 and len(own) > PIECE
+    for exact, copy in (
+        zip(torch.split(own, PIECE), torch.split(shown, PIECE), strict=True) if is_long else [(own, shown)]
+    ):
+        rounded = exact.to(copy.dtype)
+        if not _has_same_bits(rounded, copy):  # writing to a view of the node's memory would copy its pages
+            torch.where(copy == rounded, exact, copy.to(exact.dtype), out=exact)
+
+
+def _has_same_bits(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """False unless that is cheap to see. NumPy compares with vector instructions, and torch.equal does not."""
+    if not (first.is_cpu and first.itemsize == 2 and type(first) is type(second) is torch.Tensor):
+        return False
+    return np.array_equal(bits_of(first).numpy(), bits_of(second).numpy())
 
 
 class ParameterViews:

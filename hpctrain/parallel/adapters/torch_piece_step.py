@@ -163,7 +163,8 @@ class PieceStep:
         if state_changed:
             self.take_over()
         for part, weights in self._copies:
-            take_over_changes(part.weights, weights[part.start : part.start + len(part.weights)])
+            if not part.is_watched:
+                take_over_changes(part.weights, weights[part.start : part.start + len(part.weights)])
         self._give_gradients(gradients)
         groups = self._optimizer.param_groups
         self._outside = [group["params"] for group in groups], self._optimizer.state

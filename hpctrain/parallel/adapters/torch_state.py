@@ -72,7 +72,7 @@ class TorchState:
                 yield Segment(f"model/{name}", tuple(tensor.shape), 0, self._own(tensor))
                 continue
             part = self._parts[place.bucket]
-            held = part if part.is_apart else OwnedPart(self._buckets[place.bucket].weights, 0)
+            held = part.visible if part.is_apart else OwnedPart(self._buckets[place.bucket].weights, 0)
             elements = held.within(place)
             if elements.start < elements.stop or not tensor.numel():
                 start = elements.start - place.start
@@ -107,7 +107,7 @@ class TorchState:
         place = self._place_of.get(tensor)
         if place is None:
             return own if (own := self._own(tensor)) is not tensor else None
-        part, elements = self._parts[place.bucket], slice(place.start, place.stop)
+        part, elements = self._parts[place.bucket].visible, slice(place.start, place.stop)
         if part.within(place) != elements or not self._has_all_weights or not self._parts_are_whole:
             return None
         if tensor not in self._masters:
@@ -123,7 +123,7 @@ class TorchState:
     def set_master(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
         """Set this rank's float32 values of a 16-bit tensor, which is about to get the same, rounded."""
         if place := self._place_of.get(tensor):
-            part = self._parts[place.bucket]
+            part = self._parts[place.bucket].visible
             own = part.within(place)
             part.of(own).copy_(place.flattened(values)[own.start - place.start : own.stop - place.start])
         elif (master := self._own(tensor)) is not tensor:

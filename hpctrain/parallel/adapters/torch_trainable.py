@@ -169,9 +169,7 @@ class TorchTrainable:
             self._places[slot.index].view(whole).copy_(parameter.detach())
         # Ranks with shared weights all write them, so they must first have the same values.
         weights.copy_(self._group.broadcast(whole))
-        owned = plan.partition.owned(len(weights), weights.element_size())
-        is_apart = weights.dtype != whole.dtype or self._on_demand is not None
-        part = OwnedPart(whole[owned].clone() if is_apart else weights[owned], owned.start, is_apart)
+        part = _owned_part(weights, whole, plan)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like
         gradient_buffer = plan.gradient_sync.allocate(gradients_like, len(weights), places)
         for slot, parameter in zip(slots, parameters, strict=True):
@@ -320,7 +318,7 @@ class TorchTrainable:
         """Also copies changes of 16-bit weights to the master weights that this rank updates."""
         self.restore_weights()
         for part, bucket in zip(self._parts, self.buckets, strict=True):
-            if part.is_apart and not self._on_demand:
+            if part.is_apart and not (self._on_demand or part.is_watched):
                 take_over_changes(part.weights, bucket.weights[part.start : part.start + len(part.weights)])
 
     def take_changes(self) -> None:
@@ -529,6 +527,18 @@ class TorchTrainable:
             self._close_buckets()
             self.forget_gradients()
             self._hooks.raised()
+
+
+def _owned_part(weights: torch.Tensor, whole: torch.Tensor, plan: Plan) -> OwnedPart:
+    """What this rank updates of the `weights` of a bucket; `whole` has their values before any rounding. All ranks."""
+    sync, owned = plan.weight_sync, plan.partition.owned(len(weights), weights.element_size())
+    if weights.dtype == whole.dtype and sync.on_demand is None:
+        return OwnedPart(weights[owned], owned.start)
+    shared = sync.share_masters(whole, len(whole)) if plan.partition.has_all_state else None
+    own = shared[0][owned].copy_(whole[owned]) if shared else whole[owned].clone()
+    is_watched = sync.watch_changes(partial(take_over_changes, own, weights[owned]))
+    is_watched &= plan.verify_action != "resync"  # a repair writes to the weights themselves
+    return OwnedPart(own, owned.start, is_apart=True, is_watched=is_watched, of_node=shared[1] if shared else None)
 
 
 def _on_dropped(trainable: weakref.ref[TorchTrainable], dropped: weakref.ref[Any]) -> None:

@@ -166,8 +166,8 @@ def _replicated(inputs: StrategyInputs) -> GradientSync:
 def _why_not_shared(inputs: StrategyInputs) -> str:
     if inputs.transport:
         return "a transport carries them"
-    if inputs.precision.sixteen_bits:
-        return f"gradients are {inputs.precision.sixteen_bits}, whose sums need float32"
+    if inputs.precision.sixteen_bits and inputs.settings.shard == "parameters":
+        return "16-bit weights are only kept while they are used"
     if not reports_written_pages():
         return "/proc/self/pagemap, which shows the pages that a process has modified, is not available"
     return why_not_shared(inputs.model, inputs.optimizer)

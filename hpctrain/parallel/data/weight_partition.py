@@ -120,7 +120,7 @@ class NodeSlices:
 
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The slice of each rank of the node."""
-        cuts = aligned_blocks(length, self.num_owners, _GRAIN_BYTES // itemsize)
+        cuts = aligned_blocks(length, self.num_owners, _grain(itemsize))
         return cuts + [slice(length, length)] * (self.local_size - self.num_owners)
 
 
@@ -197,12 +197,17 @@ class NodeShards(ShardedPartition):
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The block of each rank."""
         num_nodes = max(node for node, _ in self.places) + 1
-        slices = aligned_blocks(length, self.num_owners, _GRAIN_BYTES // itemsize)
+        slices = aligned_blocks(length, self.num_owners, _grain(itemsize))
         cuts = [blocks(its.stop - its.start, num_nodes) for its in slices]
         return [
             _shifted(cuts[its][node], slices[its].start) if its < self.num_owners else slice(length, length)
             for node, its in self.places
         ]
+
+
+def _grain(itemsize: int) -> int:
+    """In elements. Weights in 16 bits are divided like their master weights in 32."""
+    return _GRAIN_BYTES // max(itemsize, 4)
 
 
 def _shifted(cut: slice, start: int) -> slice:

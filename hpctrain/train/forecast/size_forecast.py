@@ -63,7 +63,7 @@ def least_memory(
     itemsize = model.narrow_bytes or np.dtype(training.dtype).itemsize
     in_model = itemsize if is_full else min(itemsize, 2)
     parts, holders = axes["pipeline"] * axes["tensor"] * axes["experts"], axes["data"] * axes["domain"]
-    may_share = facts.shares_memory and parallel.gradient_sync != "replicated" and is_full
+    may_share = facts.shares_memory and parallel.gradient_sync != "replicated"
     sharing = min(holders, ranks_per_node) if may_share else 1
     stage = ("none", "optimizer", "gradients", "parameters").index(parallel.shard)
     has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers

@@ -5,10 +5,14 @@
 
 If the node has several NUMA domains, slices are first summed within each (`collectives/node_reduction.py`). With
 several nodes they are then exchanged between nodes, during backward, and may be compressed for this.
+
+16-bit gradients are summed in float32, and the mean is rounded once.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import numpy as np
@@ -90,11 +94,18 @@ class NodeSharedGradients(StatelessGradientSync):
         slice_owner = self._group.nodes.slice_owner
         if len(slice_owner.domains) > 1:
             for buffers in self._gradient_buffers:
-                run_steps(domain_sum_steps(slice_owner, buffers, Op.MEAN))
+                if buffers[0].itemsize > 2:  # 16 bits would round the sum of a domain
+                    run_steps(domain_sum_steps(slice_owner, buffers, Op.MEAN))
             self._group.nodes.barrier()
 
     def _sum(self, buffers: list[np.ndarray], targets: list[np.ndarray]) -> None:
         """Sum this rank's slice of all gradient buffers, into the targets."""
+        if buffers[0].itemsize == 2:
+            from hpctrain.arrays.torch_halves import mean_in_float32
+
+            own = self._slices.of(buffers[0])
+            mean_in_float32([buffer[own] for buffer in buffers], [target[own] for target in targets], self._group.size)
+            return
         for cut, sources in sources_to_add(self._group.nodes.slice_owner, buffers, self._slices.of(buffers[0])):
             run_steps(combine_steps(sources, [target[cut] for target in targets], Op.MEAN, self._group.size))
 
@@ -142,9 +153,23 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
         buffers = yield from self._filled(number)
         mine = self._slices.of(buffers[0])
         sources = [buffer[mine] for buffer in buffers]
-        total = sources[self._group.local_rank]
-        combine(sources, total, Op.MEAN, self._group.size)
-        yield from ring_steps(self._channels[channel], total, Op.SUM)
+        with self._node_mean(sources, self._group.size) as total:
+            yield from ring_steps(self._channels[channel], total, Op.SUM)
+
+    @contextmanager
+    def _node_mean(self, sources: list[np.ndarray], divisor: float) -> Iterator[np.ndarray]:
+        """Their sum over `divisor`, in at least 32 bits, to change in place. Afterwards this rank's source has it."""
+        own = sources[self._group.local_rank]
+        if own.itemsize > 2:
+            combine(sources, own, Op.MEAN, divisor)
+            yield own
+            return
+        from hpctrain.arrays.torch_halves import as_numbers, mean_in_float32
+
+        total = np.empty(len(own), np.float32)
+        mean_in_float32(sources, [total], divisor)
+        yield total
+        as_numbers(own).copy_(as_numbers(total))
 
     def _filled(self, number: int) -> Steps[list[np.ndarray]]:
         """The buffers with this number of all ranks of the node, when all are full."""
@@ -210,8 +235,8 @@ class CompressedNodeSharedGradients(CompressionErrors, HierarchicalNodeSharedGra
         buffers = yield from self._filled(number)
         total = buffers[group.local_rank]
         # With this divisor the mean over nodes is that over ranks, also if nodes have different numbers of them.
-        combine(buffers, total, Op.MEAN, group.size / group.num_nodes)
-        yield from self.feedback(number, total, self._places[number]).average(total, self._leaders[channel])
+        with self._node_mean(buffers, group.size / group.num_nodes) as mean:
+            yield from self.feedback(number, mean, self._places[number]).average(mean, self._leaders[channel])
         for buffer, cut in zip(buffers, self._slices.all_owned(total.size, total.itemsize), strict=True):
             if buffer is not total:
                 buffer[cut] = total[cut]

@@ -6,6 +6,8 @@
 
 So a change that all ranks make is applied once, and different changes are reported with the name of the parameter. If
 nothing was changed, a step only reads eight bytes per page from the kernel, without additional synchronisation.
+
+In mixed precision the model uses a 16-bit copy, which owners refresh from the node's master weights in their update.
 """
 
 from __future__ import annotations
@@ -13,14 +15,14 @@ from __future__ import annotations
 import mmap
 import os
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from typing import Any, TypeVar
 
 import numpy as np
 
-from hpctrain.arrays.library import host_buffer, library_of
+from hpctrain.arrays.library import bits_of, host_buffer, on_host
 from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.group import Group
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
@@ -29,11 +31,12 @@ from hpctrain.comm.shared_memory import map_shared
 from hpctrain.errors import ModelError
 from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices
 from hpctrain.parallel.data.weight_sync.replicated import OneModel
-from hpctrain.parallel.memory import NodeMemory
+from hpctrain.parallel.memory import NodeMemory, host_dtype, wrap_like
 
 T = TypeVar("T")
 
 _ROUNDING = 64  # tolerance in units of the dtype's precision, because the order of sums may differ
+_FLIPPED = 0.01  # fraction of 16-bit numbers that such differences may round the other way
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,6 +56,8 @@ class NodeWeights(OneModel):
         self._slices = slices
         self._memory = NodeMemory(group, slices)
         self._seen: list[_Seen] = []
+        self._masters: list[_Seen] = []
+        self._watchers: list[Callable[[], None]] = []
         self._changed: list[np.ndarray] = []  # for each rank of the node, whether it has changed any weights
         self._pagemap = -1
 
@@ -62,6 +67,18 @@ class NodeWeights(OneModel):
 
     def allocate_weights(self, like: Any, length: int) -> tuple[Any, Any]:
         """Shared memory of the node, and this rank's copy-on-write view of it."""
+        return self._allocate_seen(like, length, self._seen)
+
+    def share_masters(self, like: Any, length: int) -> tuple[Any, Any]:
+        """Changes are not compared between ranks: those of the 16-bit weights, which go with them, are."""
+        return self._allocate_seen(like, length, self._masters)
+
+    def watch_changes(self, changed: Callable[[], None]) -> bool:
+        """It may write to what this rank owns."""
+        self._watchers.append(changed)
+        return True
+
+    def _allocate_seen(self, like: Any, length: int, kept: list[_Seen]) -> tuple[Any, Any]:
         if not length:  # an empty file cannot be mapped
             weights = self.allocate(like, length)
             return weights, weights
@@ -77,11 +94,10 @@ class NodeWeights(OneModel):
             return map_shared(descriptor, num_bytes)
 
         weights = self._memory.per_node(like, length, map_twice)
-        shared = library_of(weights).view(weights)
-        assert shared is not None, "see NodeMemory"
+        shared = on_host(bits_of(weights)).view(host_dtype(like))
         here = views[-1].array.view(shared.dtype)[:length]
-        self._seen.append(_Seen(shared, here, views[-1]))
-        return weights, library_of(like).wrap(here)
+        kept.append(_Seen(shared, here, views[-1]))
+        return weights, wrap_like(like, here)
 
     def gather(self, value: T) -> list[T]:
         """The values of the ranks of the node."""
@@ -93,11 +109,17 @@ class NodeWeights(OneModel):
         Raises ModelError, on all ranks of the node, if they have changed weights differently.
         """
         written = [seen.pages.written(self._pagemap) for seen in self._seen]
+        of_masters = [seen.pages.written(self._pagemap) for seen in self._masters]
         if self._seen:
-            self._changed[self._group.local_rank][0] = any(pages.any() for pages in written)
+            self._changed[self._group.local_rank][0] = any(pages.any() for pages in (*written, *of_masters))
         with self._group.traffic.timed():
             self._group.nodes.barrier()
         if any(changed[0] for changed in self._changed):
+            for seen, pages in zip(self._masters, of_masters, strict=True):
+                if pages.any():
+                    owned = self._slices.of(seen.node)
+                    seen.node[owned] = seen.here[owned]
+                    seen.pages.discard(pages)
             self._take_over(written)
 
     def _take_over(self, written: Sequence[np.ndarray]) -> None:
@@ -116,6 +138,8 @@ class NodeWeights(OneModel):
             own_part = slice(max(start, owned.start), max(start, owned.start, min(stop, owned.stop)))
             seen.node[own_part] = seen.here[own_part]
         self._group.nodes.barrier()
+        for changed in self._watchers:
+            changed()
         names = [name for change in self._changes(anywhere) for name in self._differing(*change)]
         everybody = node.gather_objects((self._group.world_rank, any(pages.any() for pages in written), names))
         for seen, pages in zip(self._seen, anywhere, strict=True):
@@ -175,7 +199,7 @@ class NodeGatheredWeights(NodeWeights):
         """No other rank of the node writes this slice, and none reads it yet."""
         with self._group.traffic.timed():
             for bucket in self._buckets:
-                with host_buffer(bucket.weights) as buffer:
+                with host_buffer(bits_of(bucket.weights)) as buffer:
                     all_gather(self._group.nodes.across, self._blocks(buffer))
             self._group.nodes.barrier()
 
@@ -187,6 +211,9 @@ class NodeGatheredWeights(NodeWeights):
 
 def _alike(here: np.ndarray, there: np.ndarray) -> bool:
     """Whether arrays are equal up to rounding."""
+    if there.itemsize == 2:
+        units = np.abs(here.view(np.int16).astype(np.int32) - there.view(np.int16))  # in the last place
+        return bool(units.max() <= 1 and units.mean() <= _FLIPPED)
     precision = _ROUNDING * float(np.finfo(there.dtype).eps)
     largest = float(np.max(np.abs(there), initial=0.0, where=np.isfinite(there)))
     return np.allclose(here, there, rtol=precision, atol=precision * largest, equal_nan=True)

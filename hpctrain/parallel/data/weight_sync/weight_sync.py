@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
@@ -65,6 +65,12 @@ class WeightSync(Protocol):
         Changes by the owner appear in the view. Changes that model or user make to the view are copied to the weights
         before `before_step` returns, and count once, however many ranks have made the same change.
         """
+
+    def share_masters(self, like: Any, length: int) -> tuple[Any, Any] | None:
+        """Like `allocate_weights`, for the master weights of that bucket; None if ranks share no memory. All ranks."""
+
+    def watch_changes(self, changed: Callable[[], None]) -> bool:
+        """Let `before_step` call `changed` when it has copied changes from views. False if it cannot see them."""
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Set the buckets of the model. All ranks, once, before the first step.
@@ -147,6 +153,14 @@ class StatelessWeightSync:
     def materialized(self) -> AbstractContextManager[object]:
         """Does nothing: all weights are always present."""
         return nullcontext()
+
+    def share_masters(self, like: Any, length: int) -> tuple[Any, Any] | None:
+        """None: each owner keeps its own."""
+        return None
+
+    def watch_changes(self, changed: Callable[[], None]) -> bool:
+        """False: the model uses the weights themselves."""
+        return False
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Keeps them for the other methods."""
