@@ -10,6 +10,7 @@ from pydantic import ValidationError
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.pretrained import OF_PRETRAINED, check_pretrained
+from hpctrain.job.privacy_rules import check_privacy
 from hpctrain.job.problem import Problem
 from hpctrain.job.sections.training import EarlyStopping
 from hpctrain.job.settings import Data, Job, Model
@@ -51,6 +52,7 @@ def check(job: Job) -> Iterator[Problem]:
     yield from _device(job)
     yield from _resume(job)
     yield from check_composition(job)
+    yield from check_privacy(job)
 
 
 def _task(job: Job) -> Iterator[Problem]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.load import job_of
-from hpctrain.job.settings import Checkpoint, Comm, Job, Run
+from hpctrain.job.settings import Checkpoint, Comm, Job, Privacy, Run
 from hpctrain.job.source import JobSource
 
-_OF_SCRIPTS = ("run.", "checkpoint.", "comm.stall_", "comm.check", "training.max_steps")
+_OF_SCRIPTS = ("run.", "checkpoint.", "privacy.", "comm.stall_", "comm.check", "training.max_steps")
 _OF_LAUNCH = ("run.local_ranks", "run.stage", "run.forecast")
 
 
@@ -23,15 +23,16 @@ class RunSettings:
     checkpoint: Checkpoint
     comm: Comm
     max_steps: int = 0
+    privacy: Privacy = field(default_factory=Privacy)
 
     @classmethod
     def of_job(cls, job: Job) -> RunSettings:
         """Those of a job."""
-        return cls(job.run, job.checkpoint, job.comm, job.training.max_steps)
+        return cls(job.run, job.checkpoint, job.comm, job.training.max_steps, job.privacy)
 
     def tables(self) -> dict[str, Any]:
         """By section, as in job.json."""
-        tables = {name: getattr(self, name).model_dump() for name in ("run", "checkpoint", "comm")}
+        tables = {name: getattr(self, name).model_dump() for name in ("run", "checkpoint", "comm", "privacy")}
         return {**tables, "training": {"max_steps": self.max_steps}}
 
 
@@ -44,7 +45,8 @@ def script_settings(overrides: Sequence[str]) -> RunSettings:
         if source.value(name) is not None and (not name.startswith(_OF_SCRIPTS) or name.startswith(_OF_LAUNCH)):
             raise SettingsError(
                 f"{name} only works in jobs. A script with hpctrain.Run takes training.max_steps, comm.check, "
-                "comm.stall_seconds, comm.stall_action, and the settings of [checkpoint] and of [run], except "
+                "comm.stall_seconds, comm.stall_action, and the settings of [checkpoint], [privacy] and [run], except "
                 "local_ranks, stage and forecast: pass others to distribute() or to your own code"
             )
-    return RunSettings.of_job(job_of(source))
+    # A script prepares its own data, so the rules of privacy for those of a job do not apply.
+    return RunSettings.of_job(job_of(JobSource(None, [*overrides, "data.normalize=none"], is_empty=True)))

@@ -17,6 +17,7 @@ from hpctrain.job.sections.data import Data
 from hpctrain.job.sections.model import Model
 from hpctrain.job.sections.optimizer import Optimizer
 from hpctrain.job.sections.parallel import Parallel
+from hpctrain.job.sections.privacy import Privacy
 from hpctrain.job.sections.run import Run
 from hpctrain.job.sections.schedule import Schedule
 from hpctrain.job.sections.section import Section
@@ -24,7 +25,20 @@ from hpctrain.job.sections.task import Task
 from hpctrain.job.sections.training import LOSSES, Training
 
 # Other subpackages import all sections from here, independent of the files in which they are defined.
-__all__ = ["Checkpoint", "Comm", "Data", "Job", "Model", "Optimizer", "Parallel", "Run", "Schedule", "Task", "Training"]
+__all__ = [
+    "Checkpoint",
+    "Comm",
+    "Data",
+    "Job",
+    "Model",
+    "Optimizer",
+    "Parallel",
+    "Privacy",
+    "Run",
+    "Schedule",
+    "Task",
+    "Training",
+]
 
 
 class Job(Section):
@@ -40,6 +54,7 @@ class Job(Section):
     parallel: Parallel = Parallel()
     comm: Comm = Comm()
     checkpoint: Checkpoint = Checkpoint()
+    privacy: Privacy = Privacy()
 
     @model_validator(mode="before")
     @classmethod
