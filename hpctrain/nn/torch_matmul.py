@@ -1,8 +1,8 @@
 """Matrix products by the faster of two libraries: torch's own, and the one installed with NumPy.
 
-torch's wheels use Intel's MKL, NumPy's use OpenBLAS. On an AMD EPYC of the second generation MKL takes 1.2 times as
-long, on one core, for all products of a transformer of width 384 (docs/decisions/tensor.md). The choice depends only on
-the processor and is never measured, so a resumed run gets the same bits.
+torch's wheels use Intel's MKL, NumPy's use OpenBLAS. On AMD EPYCs of the second and fourth generation MKL takes about
+1.2 times as long, on one core, for the products of a transformer of width 384. The choice depends only on the processor
+and the shapes and is never measured, so a resumed run gets the same bits.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import torch
 from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
 
 _LARGE = 1 << 25  # number of multiplications above which the overhead of calling NumPy is small
+_MANY_ROWS = 128 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 0  # with fewer, MKL is faster there
 _LONG_SUMS = 256  # number of terms above which a faster product is worth another pass over the result
 
 
@@ -90,6 +91,8 @@ def _is_for_numpy(x: torch.Tensor, columns: int) -> bool:
     """Whether NumPy multiplies `x` faster by a matrix with this number of columns."""
     if x.numel() * columns < _LARGE or x.device.type != "cpu" or x.dtype not in (torch.float32, torch.float64):
         return False
+    if min(x.shape[:-1].numel(), x.shape[-1]) < _MANY_ROWS:
+        return False
     # With several threads, those of one library would spin while those of the other compute.
     return torch.get_num_threads() == 1 and is_openblas_faster() and not torch.is_autocast_enabled("cpu")
 
@@ -102,11 +105,11 @@ def _numbers(matrix: torch.Tensor) -> np.ndarray:
 
 @cache
 def is_openblas_faster(cpuinfo: Path = Path("/proc/cpuinfo")) -> bool:
-    """Whether this is an AMD processor without AVX-512, torch uses MKL, and NumPy uses OpenBLAS."""
+    """Whether this is an AMD processor, torch uses MKL, and NumPy uses OpenBLAS."""
     try:
         is_amd = "AuthenticAMD" in cpuinfo.read_text(errors="replace")
     except OSError:  # not Linux
         return False
     blas = np.show_config(mode="dicts")["Build Dependencies"]["blas"]["name"]
     has_mkl = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
-    return is_amd and has_mkl and "openblas" in blas and torch.backends.cpu.get_cpu_capability() == "AVX2"
+    return is_amd and has_mkl and "openblas" in blas and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")

@@ -118,7 +118,7 @@ class CellRun:
         expected = oracle(cell.habit, cell.width)
         # Products of the real size would take a second in each cell.
         multiplications = 1 if cell.width == "wide" else torch_matmul._LARGE
-        with _in_float64(), patch.object(torch_matmul, "_LARGE", multiplications):
+        with _in_float64(), patch.multiple(torch_matmul, _LARGE=multiplications, _MANY_ROWS=0):
             with self._loop.recording_steps(), warnings.catch_warnings(record=True) as caught:
                 warnings.filterwarnings("always", "a hook of")
                 found = _run(self._loop)

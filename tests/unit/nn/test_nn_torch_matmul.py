@@ -17,6 +17,7 @@ def test_any_layout_and_type(monkeypatch: pytest.MonkeyPatch, is_faster: bool, d
     monkeypatch.setattr(torch_matmul, "is_openblas_faster", lambda: is_faster)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     monkeypatch.setattr(torch_matmul, "_LARGE", 0)
+    monkeypatch.setattr(torch_matmul, "_MANY_ROWS", 0)
     a, b = torch.randn(6, 8).to(dtype), torch.randn(8, 5).to(dtype).requires_grad_()
     for one, other in [(a, b), (b.T, a.T), (a[:, ::2], b[::2]), (torch.ones(1).to(dtype).expand(6, 8), b), (a[:0], b)]:
         found = torch_matmul.matmul(one, other)
@@ -32,6 +33,7 @@ def test_a_layer_is_that_of_torch(monkeypatch: pytest.MonkeyPatch, bias: bool, s
     monkeypatch.setattr(torch_matmul, "is_openblas_faster", lambda: True)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     monkeypatch.setattr(torch_matmul, "_LARGE", 0)
+    monkeypatch.setattr(torch_matmul, "_MANY_ROWS", 0)
     theirs = torch.nn.Linear(300, 400, bias=bias, dtype=torch.float64)
     ours = torch_matmul.Linear(300, 400, bias=bias, dtype=torch.float64)
     ours.load_state_dict(theirs.state_dict())
