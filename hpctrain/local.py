@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from hpctrain.errors import InputError
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import detect_launcher
-from hpctrain.launch.local_launch import run_local_ranks
+from hpctrain.launch.local_launch import start_local_ranks
 from hpctrain.launch.mismatch import check_local_launch
+from hpctrain.launch.preload import imports_of_program, run_program
 from hpctrain.printable import say
 
 _USAGE = """\
@@ -18,6 +19,9 @@ usage: python -m hpctrain.local -n N SCRIPT.py [ARGUMENT ...]
 
 Starts N ranks of a Python program on this machine, as `mpirun -n N python ...` does, but without MPI: the ranks
 communicate over shared memory. The arguments after N are those of python. There, hpctrain.init() joins the ranks.
+
+If the program imports torch before any code of its own, torch is imported once, and the ranks are forked. With an
+option of python, such as -u, each rank is a new process.
 
 Exit code: 0 if all ranks end with 0, else that of the rank that failed first, or 1 if a signal killed it.
 """
@@ -30,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             say(_USAGE, end="")
             return 0
         case ["-n", number, first, *rest] if number.isdecimal() and len(number) < 1000 and int(number) > 0:
-            return _start([sys.executable, first, *rest], int(number))
+            return _start([first, *rest], int(number))
         case _:
             say(
                 f"hpctrain: give the number of ranks and a program: -n N SCRIPT.py\n\n{_USAGE}", end="", file=sys.stderr
@@ -38,14 +42,31 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return InputError.exit_code
 
 
-def _start(command: Sequence[str], size: int) -> int:
+def _start(words: Sequence[str], size: int) -> int:
     try:
         check_flags({"-n": size})
         check_local_launch(detect_launcher(), size)
-        return run_local_ranks(command, size)
+        is_job = list(words[:2]) == ["-m", "hpctrain.train"]
+        code = start_local_ranks(words, size, _imports_of_job(words[2:], size) if is_job else imports_of_program(words))
     except InputError as problem:
         say(f"hpctrain: {problem}", file=sys.stderr)
         return problem.exit_code
+    if code is None:
+        run_program(words)
+    return code or 0
+
+
+def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:
+    from hpctrain.job.command_line import parse
+    from hpctrain.run_dir.continued_job import load_continued
+    from hpctrain.train.imports import imports_of_job
+
+    try:
+        request = parse(arguments)
+        job = load_continued(request.job, request.overrides, size).job
+    except HpctrainError:  # the ranks will refuse it
+        return []
+    return [] if request.help or request.version else imports_of_job(job.run, job.model.engine)
 
 
 if __name__ == "__main__":

@@ -3,8 +3,9 @@
 Seconds from the moment before mpirun is started to the first line in the job's metrics.jsonl, for the built-in job on
 the NumPy engine and on torch. Compared with programs that only come together at an MPI barrier: mpi4py alone, mpi4py
 and the imports that the NumPy job cannot do without, mpi4py and torch; and, since hpctrain makes settings for MPI and
-NumPy before it loads them, which those programs are given too, mpi4py without them (untuned). Launches take turns, and
-ratios are taken inside a turn.
+NumPy before it loads them, which those programs are given too, mpi4py without them (untuned). The local torch job has
+run.local_ranks in place of mpirun, and is also compared with itself on one rank. Launches take turns, and ratios are
+taken inside a turn.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ NUMPY_JOB_IMPORTS = "import numpy, pydantic, safetensors.numpy, threadpoolctl"
 COMPARISONS = {
     "times mpi4py": {name: ["mpi4py"] for name in ("untuned mpi4py", "mpi4py + imports", "numpy job")},
     "times its imports": {"numpy job": ["mpi4py + imports"], "torch job": ["mpi4py + torch"]},
+    "times mpirun": {"local torch job": ["torch job"]},
+    "times one rank": {"local torch job": ["local torch job, one rank"]},
 }
 
 
@@ -44,10 +47,12 @@ class Launch:
     Attributes:
         command: arguments for Python; {folder} is an empty folder, {sign} the file in it that gets a line at the end.
         settings: environment variables that it is given, for a number of ranks.
+        is_local: whether it starts its ranks itself; {ranks} in the command is their number.
     """
 
     command: Sequence[str]
     settings: Callable[[int], dict[str, str]]
+    is_local: bool = False
 
 
 def untuned(ranks: int) -> dict[str, str]:
@@ -67,10 +72,10 @@ if MPI.COMM_WORLD.rank == 0:
     return Launch(["-c", program, "{sign}"], settings)
 
 
-def one_step(engine: str) -> Launch:
+def one_step(engine: str, local_ranks: str = "0") -> Launch:
     """The built-in job, stopped after one step."""
     settings = [f"model.engine={engine}", "training.max_steps=1", "run.progress=none", "run.dir={folder}"]
-    return Launch(["-m", "hpctrain.train", *settings], untuned)
+    return Launch(["-m", "hpctrain.train", *settings, f"run.local_ranks={local_ranks}"], untuned, local_ranks != "0")
 
 
 LAUNCHES: Mapping[str, Launch] = {
@@ -80,6 +85,8 @@ LAUNCHES: Mapping[str, Launch] = {
     "numpy job": one_step("numpy"),
     "mpi4py + torch": barrier("import torch"),
     "torch job": one_step("torch"),
+    "local torch job": one_step("torch", "{ranks}"),
+    "local torch job, one rank": one_step("torch", "1"),
 }
 
 
@@ -108,7 +115,11 @@ def launch_seconds(name: str, ranks: int) -> float:
         sign = Path(folder) / "metrics.jsonl"
         command = [word.replace("{folder}", folder).replace("{sign}", str(sign)) for word in launch.command]
         started = time.perf_counter()
-        launched = start(command, ranks, launch.settings(ranks), stdout=subprocess.DEVNULL)
+        if launch.is_local:
+            command = [sys.executable, *(word.replace("{ranks}", str(ranks)) for word in command)]
+            launched = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+        else:
+            launched = start(command, ranks, launch.settings(ranks), stdout=subprocess.DEVNULL)
         while launched.poll() is None and not _has_line(sign) and time.perf_counter() < started + LONGEST_SECONDS:
             time.sleep(POLL_SECONDS)
         seconds = time.perf_counter() - started

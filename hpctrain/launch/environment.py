@@ -277,10 +277,12 @@ def prepare(
 
 
 @contextmanager
-def threads_for_imports(launcher: Launcher, environ: MutableMapping[str, str] = os.environ) -> Iterator[None]:
+def threads_for_imports(
+    launcher: Launcher, threads: int = 0, environ: MutableMapping[str, str] = os.environ
+) -> Iterator[None]:
     """`prepare` for imports ahead of the program, which must not take these variables for a choice of the user."""
     added = [name for name in _THREADS if name not in environ]
-    prepare(launcher, environ=environ)
+    prepare(launcher, threads, environ)
     try:
         yield
     finally:

@@ -1,6 +1,6 @@
 """Local launcher: starts ranks on this machine without MPI, passes signals on, and ends all ranks when one fails.
 
-Imports no NumPy: it starts the ranks, which take their time to import theirs, and then only waits.
+Imports no NumPy, which reads the number of its threads when it loads.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.environment import become_local_process, with_local_process
+from hpctrain.launch.preload import preload_for_fork
+from hpctrain.launch.startup import count_launcher, process_age_seconds
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
@@ -53,9 +55,23 @@ def run_local_ranks(command: Sequence[str], size: int) -> int:
     """
     ranks = _launch(command, size)
     assert ranks
-    if ranks.failure and not ranks.failure.is_explained:
-        say(str(ranks.failure), file=sys.stderr)
-    return ranks.exit_code
+    return ranks.report()
+
+
+def start_local_ranks(words: Sequence[str], size: int, imports: Sequence[str], threads: int = 0) -> int | None:
+    """The same for `python WORDS`. If possible, the ranks are forked from this process after it has made `imports`.
+
+    In each of those it returns None, and the caller runs the program. `threads` is run.threads.
+    """
+    command = [sys.executable, *words]
+    if not preload_for_fork(imports, size, threads):
+        return run_local_ranks(command, size)
+    age = process_age_seconds()
+    if ranks := _launch(None, size):
+        return ranks.report()
+    count_launcher(age)
+    sys.orig_argv = command
+    return None
 
 
 def fork_local_ranks(size: int) -> int | None:
@@ -82,6 +98,21 @@ def _launch(command: Sequence[str] | None, size: int) -> _Ranks | None:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
             os.close(descriptor)
     return ranks
+
+
+def close_input() -> None:
+    """Let the standard input of this process be empty."""
+    if (nothing := os.open(os.devnull, os.O_RDONLY)) != 0:
+        os.dup2(nothing, 0)
+        os.close(nothing)
+
+
+def _reseed() -> None:
+    """Without a seed, random numbers differ from process to process."""
+    if random := sys.modules.get("numpy.random"):
+        random.seed()
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.seed()
 
 
 @dataclass(frozen=True)
@@ -134,6 +165,12 @@ class _Ranks:
         """That of the job."""
         return 0 if self.failure is None else 1 if self.failure.code < 0 else self.failure.code
 
+    def report(self) -> int:
+        """Name the rank that failed, unless it has printed the reason; return the exit code."""
+        if self.failure and not self.failure.is_explained:
+            say(str(self.failure), file=sys.stderr)
+        return self.exit_code
+
     def start(self, command: Sequence[str] | None, process: LocalProcess, signals: set[int]) -> None:
         """Start one process, with this signal mask, in its own process group: so Ctrl-C reaches only the launcher.
 
@@ -148,7 +185,10 @@ class _Ranks:
                 os._exit(1)
             signal.pthread_sigmask(signal.SIG_SETMASK, signals)
 
+        reads_input = process.rank == 0 and not os.isatty(0)
         if command is None:
+            for stream in filter(None, (sys.stdout, sys.stderr)):
+                stream.flush()  # or each copy would write it
             pid = os.fork()
             os.setpgid(pid, 0)  # in both processes, since either may come first
             if pid:
@@ -156,10 +196,13 @@ class _Ranks:
             else:
                 before_it_is_python()
                 become_local_process(process)
+                _reseed()
+                if not reads_input:
+                    close_input()
             return
         self._running[process.rank] = subprocess.Popen(
             command,
-            stdin=None if process.rank == 0 and not os.isatty(0) else subprocess.DEVNULL,
+            stdin=None if reads_input else subprocess.DEVNULL,
             env=with_local_process(process),
             pass_fds=[process.descriptor],
             process_group=0,

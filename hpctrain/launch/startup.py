@@ -33,6 +33,11 @@ def count_from_now() -> None:
     _WAITED.append(process_age_seconds())
 
 
+def count_launcher(seconds: float) -> None:
+    """For a forked rank: so long has its launcher imported for it."""
+    _WAITED.append(-seconds)
+
+
 def process_age_seconds() -> float:
     """Seconds since this process was started; its CPU time on systems without /proc."""
     try:

@@ -8,16 +8,13 @@ standard input is then a socket, on which it gets the number of each launch, and
 
 from __future__ import annotations
 
-import gc
 import os
-import runpy
 import sys
 import time
-from importlib import import_module
-from pathlib import Path
 
-from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher, threads_for_imports
-from hpctrain.launch.local_launch import fork_local_ranks
+from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
+from hpctrain.launch.local_launch import close_input, fork_local_ranks
+from hpctrain.launch.preload import preload, run_program
 from hpctrain.launch.startup import count_from_now
 from hpctrain.launch.supervision import Supervision, supervision
 
@@ -33,7 +30,7 @@ def main(words: list[str]) -> None:
         size = int(words[1])
         _import_ahead(own, Launcher(LOCAL, 0, size, 0, size))
         if _serve(own, size):
-            _run(words[2:])
+            run_program(words[2:])
         return
     _import_ahead(own, launcher := detect_launcher())
     while own.read_orders().launch != own.launch:
@@ -41,20 +38,15 @@ def main(words: list[str]) -> None:
             return
         time.sleep(max(_SHORTEST_SLEEP, (launcher.size or 1) / _LOOKS_PER_SECOND))
     count_from_now()
-    _run(words)
+    run_program(words)
 
 
 def _import_ahead(own: Supervision, launcher: Launcher) -> None:
-    gc.disable()
-    with threads_for_imports(launcher):
-        for module in own.read_orders().imports:
-            import_module(module)
+    preload(own.read_orders().imports, launcher)
     if launcher.rank == 0:
         from hpctrain.launch.environment_json import package_versions  # imports NumPy
 
         package_versions()
-    gc.freeze()  # each full collection would visit all these objects, and after a fork copy their pages
-    gc.enable()
 
 
 def _serve(own: Supervision, size: int) -> bool:
@@ -62,25 +54,10 @@ def _serve(own: Supervision, size: int) -> bool:
     while request := os.read(0, 32):
         own.launch = int(request)
         if (code := fork_local_ranks(size)) is None:
-            with open(os.devnull, "rb") as nothing:
-                os.dup2(nothing.fileno(), 0)
-            # Without a seed, these differ from process to process.
-            if random := sys.modules.get("numpy.random"):
-                random.seed()
-            if torch := sys.modules.get("torch"):
-                torch.default_generator.seed()
+            close_input()
             return True
         os.write(0, b"%d" % code)
     return False
-
-
-def _run(words: list[str]) -> None:
-    if words[0] == "-m":
-        sys.argv = words[1:]
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
-    else:
-        sys.argv, sys.path[0] = words, str(Path(words[0]).resolve().parent)
-        runpy.run_path(str(Path(words[0]).absolute()), run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -61,9 +61,10 @@ def _refuse(error: HpctrainError, prints: bool) -> int:
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
     loaded = _load(request, launcher)
     job = loaded if isinstance(loaded, HpctrainError) else loaded.job
+    if not isinstance(job, HpctrainError) and _wants_ranks(job, launcher):
+        code = _start_ranks(job, launcher)
+        return _train(request, detect_launcher()) if code is None else code
     try:
-        if not isinstance(job, HpctrainError) and _wants_ranks(job, launcher):
-            return _start_ranks(job.run.local_ranks, launcher)
         from hpctrain.launch.world import join  # imports NumPy, which must find its threads in the environment
 
         if isinstance(job, HpctrainError):
@@ -111,13 +112,18 @@ def _wants_ranks(job: Job, launcher: Launcher) -> bool:
     return job.run.local_ranks > 0 and (launcher.name, launcher.size) != (LOCAL, job.run.local_ranks)
 
 
-def _start_ranks(size: int, launcher: Launcher) -> int:
-    """Run this same command as several ranks; returns the exit code of the job."""
-    from hpctrain.launch.local_launch import run_local_ranks
+def _start_ranks(job: Job, launcher: Launcher) -> int | None:
+    """Run this same command as several ranks; returns the exit code of the job, and None in a forked rank."""
+    from hpctrain.launch.local_launch import start_local_ranks
     from hpctrain.launch.mismatch import check_local_launch
+    from hpctrain.train.imports import imports_of_job
 
-    check_local_launch(launcher, size)
-    return run_local_ranks([sys.executable, *sys.orig_argv[1:]], size)
+    size = job.run.local_ranks
+    try:
+        check_local_launch(launcher, size)
+        return start_local_ranks(sys.orig_argv[1:], size, imports_of_job(job.run, job.model.engine), _threads(job))
+    except HpctrainError as error:
+        return _refuse(error, launcher.rank == 0)
 
 
 def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
