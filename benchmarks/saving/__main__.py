@@ -3,9 +3,10 @@
 The state of 25.2 M float32 weights that Adam trains (302 MB), which ranks hold in equal parts, as with
 `parallel.shard=parameters`: each writes its own (together). Or one rank holds and writes all of it, while the others
 wait (alone). Into a directory on the disk, and into one in memory, where no disk keeps processors waiting, as with a
-parallel file system that is faster than one rank.
+parallel file system that is faster than one rank. With a key, ranks encrypt their parts instead of hashing them
+(encrypted).
 
-Seconds until the checkpoint is whole and in its place, on the slowest rank. Both take turns in the same processes, and
+Seconds until the checkpoint is whole and in its place, on the slowest rank. All take turns in the same processes, and
 ratios are taken inside a turn.
 """
 
@@ -49,8 +50,8 @@ def main() -> None:
         report = Report("saving", PAUSE, "ms", ratios, ("background", *peers), variant="pause")
         publish(measure("pause.py", {"disk": None}, asked.ranks or [2], asked.repeats), report, asked)
         return
-    comparisons = {"times alone": {"together": ["alone"]}}
-    report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together"))
+    comparisons = {"times alone": {"together": ["alone"]}, "times plain": {"encrypted": ["together"]}}
+    report = Report("saving", (__doc__ or "").strip(), "s", comparisons, ("alone", "together", "encrypted"))
     publish(measure("rank.py", PLACES, asked.ranks or [2, 4], asked.repeats), report, asked)
 
 

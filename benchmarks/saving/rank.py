@@ -15,6 +15,7 @@ from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import save as save_checkpoint
 from hpctrain.checkpoint.snapshot import Held
+from hpctrain.encryption.cipher import SecretKey
 from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
 
@@ -28,11 +29,13 @@ def main() -> None:
     group, comm = hpctrain.init(), MPI.COMM_WORLD
     holders = {"together": tuple(range(group.size)), "alone": (0,)}
     states = {name: [*state(ranks, group.rank)] for name, ranks in holders.items()}
+    states["encrypted"] = states["together"]
+    keys = {"encrypted": group.comm.gather_objects(SecretKey.new())[0]}
     samples = []
     for repeat, name in in_turns(states, repeats):
 
-        def save(held: list[Held] = states[name]) -> None:
-            save_checkpoint(group.comm, Folder(folder / "checkpoints"), 1, {}, held)
+        def save(name: str = name) -> None:
+            save_checkpoint(group.comm, Folder(folder / "checkpoints", keys.get(name)), 1, {}, states[name])
 
         seconds = slowest_rank_seconds(comm, save, calls=1, warm_up=int(repeat == 0))
         samples.append(Sample({"ranks": comm.size}, name, repeat, seconds))

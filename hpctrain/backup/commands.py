@@ -5,27 +5,30 @@ from __future__ import annotations
 import secrets
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.backup.identity import all_folders
+from hpctrain.backup.index import write_index
 from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restore, searching
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import kept_names
-from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.errors import CheckpointError, InputError
+from hpctrain.encryption.keys import WRAPPED_KEY
+from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
+from hpctrain.launch.user_key import unlocked
 from hpctrain.printable import say
 from hpctrain.run_dir.run_dir import RunDir
 
 
-def prune_run(path: Path, keep: int, *, is_dry_run: bool) -> None:
+def prune_run(path: Path, keep: int, *, is_dry_run: bool, key_file: str = "") -> None:
     """Remove the checkpoints that are older than `keep` verified ones, except the best. Raises HpctrainError."""
     if keep < 1:
         raise InputError(f"--keep is {keep}, but must be at least 1")
-    folder = Folder(RunDir(path).checkpoints if RunDir(path).checkpoints.is_dir() else path)
+    folder = unlocked(RunDir(path).checkpoints if RunDir(path).checkpoints.is_dir() else path, key_file)
     names = [name for name in manifest.newest_first(folder) if not name.startswith(".")]
     if not names:
         raise InputError(f"there is no checkpoint in {path}: name a run directory, or its folder of checkpoints")
@@ -36,7 +39,7 @@ def prune_run(path: Path, keep: int, *, is_dry_run: bool) -> None:
                 Checkpoint(folder, name).verify()
                 num_whole += 1
                 say(f"kept {name}")
-            except CheckpointError as error:
+            except (CheckpointError, AuthenticationError) as error:
                 say(f"not counted: {error}")
         elif name in kept_names(folder.path):
             say(f"kept {name}, the best")
@@ -55,6 +58,17 @@ def _remove(path: Path) -> None:
             shutil.rmtree(hidden, ignore_errors=True)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be removed: {error.strerror}") from None
+
+
+def replace_wrapped_key(place: str, run_dir: RunDir) -> None:
+    """Bring the backup of a run up to date after the rotation of its key. Raises CheckpointError."""
+    try:
+        if found := find_backup(BackupStore(place), run_dir):
+            key, job = (path.read_text("utf-8") for path in (run_dir.checkpoints / WRAPPED_KEY, run_dir.job))
+            write_index(found.store, found.folder, replace(found.index, wrapped_key=key, job=job))
+    except (OSError, HpctrainError) as error:
+        raise CheckpointError(f"the backup still needs the old key, until you repeat this command: {error}") from None
+    say(f"so is its backup {found}" if found else "no backup of it was found: if there is one, it needs the old key")
 
 
 def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:

@@ -52,6 +52,7 @@ class BackupIndex:
         run_files: those that a run can be continued without.
         job, best: the texts of job.json and best.json; empty if there is none.
         best_names: the checkpoints that best.json names.
+        wrapped_key: the text of wrapped-key.json; only the index of an encrypted run has it.
     """
 
     restored_from: str = ""
@@ -60,11 +61,14 @@ class BackupIndex:
     job: str = ""
     best: str = ""
     best_names: list[str] = field(default_factory=list)
+    wrapped_key: str = ""
 
 
 def write_index(store: BackupStore, folder: str, index: BackupIndex) -> None:
     """Raises the errors of the store."""
     content = {"format": FORMAT, **asdict(index)}
+    if not index.wrapped_key:
+        del content["wrapped_key"]
     encoded = json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()
     for name in NAMES:
         store.upload(io.BytesIO(encoded), f"{folder}/{name}")

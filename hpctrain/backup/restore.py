@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,11 +14,12 @@ from hpctrain.backup.identity import BackupIdentity, folders_of, folders_of_job
 from hpctrain.backup.index import BackupCopy, BackupIndex, read_index
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint import best, manifest
+from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import CheckpointError, InputError, SettingsError, StoreUnavailableError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Run
 from hpctrain.run_dir.run_dir import LATEST, RUNS, RunDir
-from hpctrain.whole_file import write_whole
+from hpctrain.whole_file import read_json_object, write_whole
 
 
 @dataclass(frozen=True)
@@ -130,6 +132,8 @@ def _fetch_run_files(found: FoundBackup, run_dir: RunDir) -> list[str]:
     run_dir.checkpoints.mkdir(exist_ok=True)
     if index.job and not (run_dir.job.exists() and run_dir.has_checkpoint):
         write_whole(run_dir.job, index.job.encode())
+    if index.wrapped_key and not _has_key(run_dir, index.wrapped_key):
+        write_whole(run_dir.checkpoints / WRAPPED_KEY, index.wrapped_key.encode())
     if index.best and not _has_best(run_dir):
         write_whole(run_dir.checkpoints / best.NAME, index.best.encode())
     for path in run_dir.backed_up:
@@ -140,7 +144,7 @@ def _fetch_run_files(found: FoundBackup, run_dir: RunDir) -> list[str]:
 
 def _fetch_checkpoint(found: FoundBackup, run_dir: RunDir, drafts: Path, notes: list[str], copy: BackupCopy) -> bool:
     """Into `drafts`, unless the run directory has it. False, with a note, if the copy is damaged."""
-    if _is_whole(run_dir, copy.name):
+    if _is_same(run_dir, copy) if found.index.wrapped_key else _is_whole(run_dir, copy.name):
         return True
     (drafts / copy.name).mkdir(parents=True)
     for file in copy.files:
@@ -163,9 +167,28 @@ def _fetch(found: FoundBackup, copy: BackupCopy, target: Path) -> str:
     return f"{found}/{file} is damaged: its SHA-256 differs from the index"
 
 
+def _has_key(run_dir: RunDir, wrapped_key: str) -> bool:
+    """Whether its own file must stay: checkpoints depend on it, or it has the same key, perhaps after a rotation."""
+    identity = (read_json_object(run_dir.checkpoints / WRAPPED_KEY) or {}).get("id")
+    return bool(identity) and (run_dir.has_checkpoint or f'"{identity}"' in wrapped_key)
+
+
+def _is_same(run_dir: RunDir, copy: BackupCopy) -> bool:
+    """A restore has no key to verify an encrypted checkpoint with."""
+
+    def sha256(file: str) -> str:
+        with run_dir.storage.open(copy.name, file) as opened:
+            return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[arg-type]
+
+    with suppress(OSError):
+        return all(sha256(file) == listed for file, listed in copy.files.items())
+    return False
+
+
 def _has_best(run_dir: RunDir) -> bool:
     with suppress(CheckpointError, InputError):
-        return _is_whole(run_dir, best.best_name(run_dir.checkpoints))
+        name, is_encrypted = best.best_name(run_dir.checkpoints), (run_dir.checkpoints / WRAPPED_KEY).exists()
+        return manifest.is_complete(run_dir.storage, name) if is_encrypted else _is_whole(run_dir, name)
     return False
 
 

@@ -18,7 +18,8 @@ from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint import best, manifest
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.errors import CheckpointError
+from hpctrain.encryption.keys import WRAPPED_KEY
+from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.run_dir.run_dir import RunDir
 
 _PINS = ".backup-"
@@ -57,12 +58,13 @@ class Uploader:
             if best_text:
                 Path(pins, best.NAME).write_text(best_text, "utf-8")
             best_names = sorted(best.kept_names(Path(pins)))
-            copies = self._copy_checkpoints(Folder(Path(pins)), best_names, index.checkpoints)
+            copies = self._copy_checkpoints(Folder(Path(pins), run_dir.key), best_names, index.checkpoints)
         if not copies:
             return ""
         kept = [copy for place, copy in enumerate(copies) if place < self._keep or copy.name in best_names]
         run_files = self._upload("run", filter(Path.is_file, run_dir.backed_up))
-        index = BackupIndex("", kept, run_files, _text(run_dir.job) or index.job, best_text, best_names)
+        wrapped_key = _text(run_dir.checkpoints / WRAPPED_KEY) or index.wrapped_key
+        index = BackupIndex("", kept, run_files, _text(run_dir.job) or index.job, best_text, best_names, wrapped_key)
         write_index(self.store, self.identity.folder, index)
         self._remove_others(index)
         with suppress(OSError):
@@ -115,7 +117,7 @@ class Uploader:
                 if (copy.name, copy.files.get(manifest.NAME)) == (name, sha256) and self._exists(copy):
                     return copy
             Checkpoint(pins, name).verify()
-        except (CheckpointError, FileNotFoundError) as error:
+        except (CheckpointError, AuthenticationError, FileNotFoundError) as error:
             self._warn(f"not backed up: {error}".replace(str(pins.path), str(self.run_dir.checkpoints)))
             return None
         return self._upload(name, sorted(path.iterdir()))

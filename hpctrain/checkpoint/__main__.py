@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
-from hpctrain.checkpoint.storage import Storage
-from hpctrain.errors import CheckpointError, HpctrainError, InputError
+from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
 from hpctrain.printable import encodable, one_line, say
 
 if TYPE_CHECKING:  # --help loads no NumPy
@@ -22,7 +22,8 @@ _EPILOG = """\
 PATH is a run directory, its checkpoints, or one checkpoint; `show` and `export` take the newest that is complete.
 A PATH without a command is verified.
 
-Exit codes: 0 done; 1 a checkpoint is damaged, there is none, or the file cannot be written; 2 bad input.
+Exit codes: 0 done; 1 a checkpoint is damaged, there is none, or the file cannot be written; 2 bad input,
+a wrong key, or an encrypted checkpoint that was changed.
 """
 
 
@@ -46,6 +47,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         its = commands.add_parser(command.__name__.removeprefix("_"), help=words, description=f"{words}.".capitalize())
         if command is _restore:
             its.add_argument("backup", metavar="BACKUP", help="the folder or URL of checkpoint.backup")
+        else:
+            its.add_argument("--key-file", default="", help="of an encrypted run; default: by environment or job.json")
         its.add_argument("path", metavar="PATH", type=Path)
         its.set_defaults(command=command)
     its.add_argument("file", metavar="FILE", type=Path, help="output file, e.g. model.safetensors, or folder")
@@ -78,36 +81,36 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _list(given: Namespace) -> int:
-    return _print_each(given.path, lambda checkpoint: None, "complete")
+    return _print_each(given, lambda checkpoint: None, "complete")
 
 
 def _verify(given: Namespace) -> int:
-    return _print_each(given.path, lambda checkpoint: checkpoint.verify(), "whole")
+    return _print_each(given, lambda checkpoint: checkpoint.verify(), "whole")
 
 
-def _print_each(path: Path, check: Callable[[Checkpoint], object], good: str) -> int:
-    """Print a line for each checkpoint; 1 if `check` raises CheckpointError for any of them."""
+def _print_each(given: Namespace, check: Callable[[Checkpoint], object], good: str) -> int:
+    """Print a line for each checkpoint; returns the exit code of the gravest error of `check`."""
     from hpctrain.checkpoint.reader import Checkpoint
 
     rows, problems = [], []
-    for storage, name in reversed(_found(path)):
+    for storage, name in reversed(_unlocked(given.path, given.key_file)):
         try:
             checkpoint = Checkpoint(storage, name)
             check(checkpoint)
             ranks = f"{checkpoint.state.get('world_size', '?')} ranks"
             by = ", ".join(filter(None, [f"{checkpoint.state.get('strategy', '')}", ranks]))
             rows.append((f"{checkpoint.step}", checkpoint.written, f"{checkpoint.num_bytes:,}", by, good))
-        except CheckpointError as error:
+        except (CheckpointError, AuthenticationError) as error:
             rows.append((manifest.step_of(name), "", "", "", "DAMAGED"))
-            problems.append(f"{error}")
+            problems.append(error)
     _print_table(("step", "written (UTC)", "bytes", "written by", "state"), rows, numbers=(0, 2))
     for problem in problems:
-        say(problem)
-    return int(bool(problems))
+        say(f"{problem}")
+    return max((problem.exit_code for problem in problems), default=0)
 
 
 def _show(given: Namespace) -> int:
-    checkpoint = _newest(given.path)
+    checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
         is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
@@ -123,7 +126,7 @@ def _show(given: Namespace) -> int:
 def _prune(given: Namespace) -> int:
     from hpctrain.backup.commands import prune_run
 
-    prune_run(given.path, given.keep, is_dry_run=given.dry_run)
+    prune_run(given.path, given.keep, is_dry_run=given.dry_run, key_file=given.key_file)
     return 0
 
 
@@ -142,7 +145,7 @@ def _export(given: Namespace) -> int:
         raise InputError(f"{given.file} already exists: use another name, or remove it")
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")
-    checkpoint = _newest(_best(given.path) if given.best else given.path).verify()
+    checkpoint = _newest(_best(given.path) if given.best else given.path, given.key_file).verify()
     if given.format == "pretrained":
         return _export_pretrained(checkpoint, given)
     num_arrays = export(checkpoint, given.file, ema=given.ema, tracked=given.name)
@@ -171,27 +174,37 @@ def _best(path: Path) -> Path:
     return folder / best_name(folder)
 
 
-def _newest(path: Path) -> Checkpoint:
+def _newest(path: Path, key_file: str) -> Checkpoint:
     """The newest complete checkpoint. Raises CheckpointError if there is none."""
-    from hpctrain.checkpoint.reader import Checkpoint
+    from hpctrain.checkpoint.reader import Checkpoint, authenticate_all
 
     problems = []
-    for storage, name in _found(path):
+    for storage, name in _unlocked(path, key_file):
         try:
+            if storage.key and storage.location(name) != path:
+                authenticate_all(storage)
             return Checkpoint(storage, name)
         except CheckpointError as error:
             problems.append(f"{error}")
     raise CheckpointError("; ".join(problems))
 
 
-def _found(path: Path) -> list[tuple[Storage, str]]:
+def _unlocked(path: Path, key_file: str) -> list[tuple[Folder, str]]:
+    """Those of `_found`, with their key if they are encrypted."""
+    from hpctrain.launch.user_key import unlocked
+
+    unlock = cache(unlocked)
+    return [(unlock(folder.path, key_file), name) for folder, name in _found(path)]
+
+
+def _found(path: Path) -> list[tuple[Folder, str]]:
     """All checkpoints, newest first. Raises InputError if `path` does not exist, CheckpointError if there is none."""
     if not path.exists():
         raise InputError(f"{path} does not exist")
     if path.name.startswith("step-") or (path / manifest.NAME).exists():
         return [(Folder(path.parent), path.name)]
     folders = [Folder(path)] if Folder(path).names() else [Folder(inner) for inner in sorted(path.glob("*/"))]
-    found: list[tuple[Storage, str]] = [(folder, name) for folder in folders for name in manifest.newest_first(folder)]
+    found = [(folder, name) for folder in folders for name in manifest.newest_first(folder)]
     if not found:
         raise CheckpointError(f"there is no checkpoint in {path}")
     return found

@@ -4,6 +4,7 @@
       step-00000100/                      a checkpoint; `manifest` describes its files
       .step-00000200.1f3a.partial/        a draft, or left by a writer that died
       .step-00000100.9c04.replaced/       moved aside briefly for a new step-00000100
+      wrapped-key.json                    in an encrypted run: see `encryption/keys.py`
 
 A directory gets its final name by one rename, after every byte of it has been synced. One job writes into a run's
 directory; any number may read.
@@ -24,6 +25,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from hpctrain.checkpoint.storage import NewFile
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.whole_file import room_for, why_not_written
 
 WRITE_BACK_BYTES = 4 * 2**20
@@ -36,6 +39,7 @@ class Folder:
     """Implements `Storage`: a directory for each checkpoint in `path`, which is created with the first."""
 
     path: Path
+    key: SecretKey | None = None
 
     def location(self, name: str = "") -> Path:
         """The directory of a checkpoint."""
@@ -83,6 +87,8 @@ class Folder:
             _sync_directory(self.path)
         with contextlib.suppress(OSError):  # the next writer tries again
             self._tidy()
+            if self.key:
+                os.utime(self.path / WRAPPED_KEY)  # scratch file systems purge files by their age
 
     def remove(self, name: str) -> None:
         """Hide the directory, then delete it."""

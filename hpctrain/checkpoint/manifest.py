@@ -19,6 +19,12 @@ one is incomplete. It contains:
     files          for each file its size and its SHA-256
     arrays, cuts   the dtype and shape of each array, and the positions and files of its parts: see `cuts`
     checksum       SHA-256 of all of the above, to distinguish a damaged manifest from a damaged file
+
+Format 4 is that of encrypted checkpoints. Each other file is one message of `encryption/cipher.py`, whose tags replace
+its SHA-256. Before `checksum`, the manifest has:
+
+    save            a random name of this save. With step and file name, it is the context of each message
+    authentication  an empty message, whose context is the SHA-256 of all fields above
 """
 
 from __future__ import annotations
@@ -33,13 +39,16 @@ from datetime import UTC, datetime
 from typing import Any
 
 from hpctrain.checkpoint.storage import Storage
-from hpctrain.errors import CheckpointError
+from hpctrain.encryption.cipher import Context, SecretKey
+from hpctrain.encryption.keys import WRAPPED_KEY
+from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.version import __version__
 
 NAME = "manifest.json"
 STATE = "state.json"
 FORMAT = 3
-READ_FORMATS = (1, 2, 3)  # 1 had only whole arrays, in one file for each kind; 1 and 2 list "tensors" for each file
+ENCRYPTED_FORMAT = 4
+READ_FORMATS = (1, 2, 3, 4)  # 1 had only whole arrays, one file for each kind; 1 and 2 list "tensors" for each file
 
 _HEAD = ("format", "step", "sequence", "bytes", "head_checksum")
 _MOST_HEAD_BYTES = 256
@@ -56,22 +65,33 @@ def step_of(name: str) -> str:
     return match[1] if (match := re.search(r"step-0*(\d+)", name)) else name
 
 
-def build(step: int, sequence: int, files: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def file_context(step: int, save: str, file: str) -> Context:
+    """That of an encrypted file."""
+    return "checkpoint", step, save, file
+
+
+def build(
+    step: int, sequence: int, files: Mapping[str, Mapping[str, Any]], key: SecretKey | None = None, save: str = ""
+) -> dict[str, Any]:
     """The manifest of these files, each with its "bytes", its "sha256", and as "parts" its `cuts.describe_file`.
 
     Raises CheckpointError if their parts do not fit together.
     """
     from hpctrain.checkpoint import cuts  # with NumPy, which `--help` must not wait for
 
-    head = {"format": FORMAT, "step": step, "sequence": sequence, "bytes": sum(files[file]["bytes"] for file in files)}
+    version, listed = (ENCRYPTED_FORMAT, ["bytes"]) if key else (FORMAT, ["bytes", "sha256"])
+    head = {"format": version, "step": step, "sequence": sequence, "bytes": sum(files[file]["bytes"] for file in files)}
     manifest: dict[str, Any] = {
         **head,
         "head_checksum": _checksum(head),
         "written": datetime.now(UTC).isoformat(timespec="seconds"),
         "hpctrain": __version__,
-        "files": {file: {key: files[file][key] for key in ("bytes", "sha256")} for file in sorted(files)},
+        "files": {file: {field: files[file][field] for field in listed} for file in sorted(files)},
         **cuts.merge({file: entry["parts"] for file, entry in files.items() if "parts" in entry}),
     }
+    if key:
+        manifest["save"] = save
+        manifest["authentication"] = key.seal(b"", ("manifest", _checksum(manifest))).hex()
     return {**manifest, "checksum": _checksum(manifest)}
 
 
@@ -88,7 +108,7 @@ def load(storage: Storage, name: str) -> dict[str, Any]:
     """
     location = storage.location(name)
     try:
-        manifest = load_json(storage, name, NAME)
+        manifest = _load_json(storage, name, NAME)
     except FileNotFoundError:
         _sizes(storage, name)  # raises if there is nothing at all
         raise CheckpointError(f"{location}: {NAME} is missing: this is not a checkpoint, or it is incomplete") from None
@@ -101,7 +121,7 @@ def load(storage: Storage, name: str) -> dict[str, Any]:
     if manifest["format"] not in READ_FORMATS:
         raise CheckpointError(
             f"{location}: {NAME} has format {manifest['format']!r}, but this version of hpctrain only reads "
-            f"formats 1 to {FORMAT}"
+            f"formats 1 to {READ_FORMATS[-1]}"
         )
     if manifest.pop("checksum", None) != _checksum(manifest):
         raise CheckpointError(f"{location}: {NAME} is damaged: its checksum does not match its content")
@@ -110,7 +130,25 @@ def load(storage: Storage, name: str) -> dict[str, Any]:
     return manifest
 
 
-def load_json(storage: Storage, name: str, file: str) -> Any:
+def authenticate(storage: Storage, name: str, manifest: Mapping[str, Any]) -> None:
+    """Raise AuthenticationError unless it was written with the key of the storage, or neither has a key."""
+    location, fields = storage.location(name), dict(manifest)
+    if storage.key is None:
+        if manifest["format"] == ENCRYPTED_FORMAT:
+            raise AuthenticationError(f"{location} is encrypted, and needs the {WRAPPED_KEY} of its run beside it")
+        return
+    if manifest["format"] != ENCRYPTED_FORMAT:
+        raise AuthenticationError(f"{location} is not encrypted, but its run is: the run has not written it")
+    try:
+        message = bytes.fromhex(fields.pop("authentication"))
+    except (KeyError, TypeError, ValueError):
+        raise AuthenticationError(f"{location}: {NAME} has no valid authentication") from None
+    storage.key.unseal(message, ("manifest", _checksum(fields)), f"{location}: {NAME}")
+    if step_of(name) not in (name, str(manifest["step"])):
+        raise AuthenticationError(f"{location}: {NAME} is that of step {manifest['step']}, which was put in its place")
+
+
+def _load_json(storage: Storage, name: str, file: str) -> Any:
     """The content of a file of a checkpoint. Raises OSError, and ValueError if it is not JSON."""
     with storage.open(name, file) as opened:
         try:
@@ -165,7 +203,7 @@ def _head(storage: Storage, name: str) -> dict[str, Any] | None:
         with storage.open(name, NAME) as opened:
             head: dict[str, Any] = json.loads(opened.read(_MOST_HEAD_BYTES).partition(b",\n")[0] + b"}")
             opened.seek(-len(_END), os.SEEK_END)
-            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] == FORMAT
+            is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in (FORMAT, ENCRYPTED_FORMAT)
     except (OSError, ValueError):
         return None
     return head if is_whole and head.pop("head_checksum") == _checksum(head) else None

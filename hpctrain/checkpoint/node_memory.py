@@ -7,6 +7,8 @@
 
 The two slots take turns. A rank removes its index before it overwrites a slot, and does not touch the other slot until
 all ranks have completed this one. Files are written, not mapped: a full /dev/shm is an error, not a SIGBUS.
+
+In an encrypted run, each index and each part of an array is one message of `encryption/cipher.py`.
 """
 
 from __future__ import annotations
@@ -19,11 +21,12 @@ import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import chain
 from math import isnan, prod
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from zlib import crc32
 
 import numpy as np
@@ -34,7 +37,8 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, row_pieces
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes, read_box
 from hpctrain.comm.communicator import Communicator
-from hpctrain.errors import CheckpointError
+from hpctrain.encryption.cipher import Context, SecretKey, encrypted_size
+from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.formatting import size
 from hpctrain.layout.shards import Slices, moved, overlap, whole
 
@@ -58,9 +62,9 @@ class NodeSnapshots:
         has_grown: whether the last snapshot of this rank has taken new memory, which is slow.
     """
 
-    def __init__(self, folder: Path, comm: Communicator, node: Sequence[int]) -> None:
+    def __init__(self, folder: Path, comm: Communicator, node: Sequence[int], key: SecretKey | None = None) -> None:
         """`folder`: on this rank's node, whose ranks are `node`."""
-        self._folder, self._comm, self._node = folder, comm, [*node]
+        self._folder, self._comm, self._node, self._key = folder, comm, [*node], key
         self._launch = comm.gather_objects(secrets.token_hex(8))[0]  # two launches may save one step differently
         self._slot = self._count = 0
         self.has_grown = False
@@ -74,11 +78,11 @@ class NodeSnapshots:
     def save(self, step: int, state: Mapping[str, Any], snapshots: Iterable[CheckpointSnapshot]) -> str:
         """Returns why it was skipped, the same on all ranks; then the previous one stays."""
         self._count += 1
-        slot = _SlotWriter(self._file(self._slot, self._comm.rank), len(self._node))
+        identity = [step, self._count, self._launch, self._comm.size]
+        slot = _SlotWriter(self._file(self._slot, self._comm.rank), len(self._node), _PartCipher(self._key, identity))
         for snapshot in snapshots:  # to the end also after a problem, because they communicate
             slot.append(snapshot.of_node(self._comm.rank, self._node), snapshot.weights)
             del snapshot  # before the next one is made
-        identity = [step, self._count, self._launch, self._comm.size]
         state = self._comm.gather_objects({} if self._comm.rank else state)[0]
         slot.complete({"format": FORMAT, "identity": identity, "node": self._node, "state": state})
         self.has_grown = slot.has_grown
@@ -95,16 +99,16 @@ class NodeSnapshots:
         """
         comm, found, problem = self._comm, set(), ""
         for slot in _SLOTS if comm.rank == self._node[0] else ():
-            indexes = map(_read_index, self._folder.glob(f"slot-{slot}.*.bytes"))
+            indexes = (_read_index(file, self._key) for file in self._folder.glob(f"slot-{slot}.*.bytes"))
             found |= {(*index["identity"], slot) for index in indexes if index and index["identity"][0] > after}
         for *identity, slot in sorted(set().union(*comm.gather_objects(found)), reverse=True):
-            files = {file: _read_index(file) for file in (self._file(slot, rank) for rank in self._node)}
+            files = {file: _read_index(file, self._key) for file in (self._file(slot, rank) for rank in self._node)}
             if why := self._first(self._problem(files, identity, self._file(slot, comm.rank))):
                 problem = problem or f"the snapshot of step {identity[0]} is not used: {why}"
                 continue
             self._slot = 1 - slot
             own = self._file(slot, comm.rank)
-            return NodeSnapshot(files, own, self._all_arrays(own, files[own]), on_unreadable), ""
+            return NodeSnapshot(files, own, self._all_arrays(own, files[own]), on_unreadable, self._key), ""
         return None, problem
 
     def _problem(self, files: Mapping[Path, Index], identity: list[Any], own: Path) -> str:
@@ -112,15 +116,20 @@ class NodeSnapshots:
             return f"it is of {identity[-1]} ranks"
         if any((index.get("identity"), index.get("node")) != (identity, self._node) for index in files.values()):
             return f"the node of rank {self._comm.rank} lacks its part"
-        return "" if _is_intact(own, files[own]) else f"the part of rank {self._comm.rank} is damaged"
+        return "" if _is_intact(own, files[own], self._key) else f"the part of rank {self._comm.rank} is damaged"
 
     def _all_arrays(self, path: Path, index: Index) -> Listed:
         """Those of all nodes. Of ranks with the same ones, only the first sends them."""
         own: Listed = {}
-        with path.open("rb") as file:
-            for part in index["parts"]:
-                number = b"" if part["shape"] else os.pread(file.fileno(), part["pieces"][0][0], part["position"])
-                own[part["name"]] = part["dtype"], tuple(part["shape"]), number
+        for part in index["parts"]:
+            number = b""
+            if not part["shape"]:
+                length = part["pieces"][0][0]
+                with _PartCipher(self._key, index["identity"]).open(
+                    path, part["name"], part["position"], length
+                ) as file:
+                    number = file.read(length)
+            own[part["name"]] = part["dtype"], tuple(part["shape"]), number
         digests = self._comm.gather_objects(blake2b(repr(own).encode(), digest_size=16).digest())
         is_first = digests.index(digests[self._comm.rank]) == self._comm.rank
         gathered = self._comm.gather_objects(own if is_first else {})
@@ -140,11 +149,39 @@ class NodeSnapshots:
         self._comm.idle_barrier()
 
 
+@dataclass(frozen=True)
+class _PartCipher:
+    """Writes and opens the parts of one snapshot; without a key, as they are."""
+
+    key: SecretKey | None
+    identity: Sequence[Any]
+
+    def stored_bytes(self, length: int) -> int:
+        return encrypted_size(length) if self.key else length
+
+    def _context(self, path: Path, name: str, position: int) -> Context:
+        return "snapshot", *self.identity, path.name, name, position
+
+    @contextmanager
+    def writing(self, file: BinaryIO, name: str) -> Iterator[Callable[[memoryview], object]]:
+        writer = self.key.writer(file.write, self._context(Path(file.name), name, file.tell())) if self.key else None
+        yield writer.write if writer else file.write
+        if writer:
+            writer.finish()
+
+    def open(self, path: Path, name: str, position: int, length: int) -> BinaryIO:
+        """A file at the start of the part."""
+        file = path.open("rb")
+        file.seek(position)
+        span = range(position, position + self.stored_bytes(length))
+        return self.key.reader(file, self._context(path, name, position), path, span) if self.key else file
+
+
 class _SlotWriter:
     """Overwrites the files of one rank. After a `problem` it does nothing."""
 
-    def __init__(self, file: Path, ranks_on_node: int) -> None:
-        self._file, self._ranks_on_node = file, ranks_on_node
+    def __init__(self, file: Path, ranks_on_node: int, cipher: _PartCipher) -> None:
+        self._file, self._ranks_on_node, self._cipher = file, ranks_on_node, cipher
         self._parts: list[dict[str, Any]] = []
         self._length = 0
         self.problem, self.has_grown = "", False
@@ -166,7 +203,8 @@ class _SlotWriter:
         if self.problem:
             return
         with self._noting_problem(), self._file.open("r+b") as file:
-            needed = self._length + sum(num_bytes(values) for _, values in held) - file.seek(0, os.SEEK_END)
+            added = sum(self._cipher.stored_bytes(num_bytes(values)) for _, values in held)
+            needed = self._length + added - file.seek(0, os.SEEK_END)
             if needed > 0:
                 _check_room(self._file.parent, needed, self._ranks_on_node)
                 self.has_grown = self.has_grown or needed > PIECE_BYTES
@@ -175,12 +213,13 @@ class _SlotWriter:
                 part = {"name": shard.name, "dtype": values.dtype.name, "shape": [*map(int, shard.global_shape)]}
                 box = [(int(cut.start), int(cut.stop)) for cut in shard.slices]
                 position, pieces, extremes = file.tell(), [], 0.0
-                for rows in row_pieces(values, PIECE_BYTES):
-                    piece = np.ascontiguousarray(values[rows], values.dtype.name).reshape(-1)
-                    pieces.append((piece.nbytes, _checksum(piece.view(np.uint8))))
-                    file.write(piece.view(np.uint8).data)
-                    if shard.name in weights and piece.size:
-                        extremes += float(piece.min().real) + float(piece.max().real)
+                with self._cipher.writing(file, shard.name) as write:
+                    for rows in row_pieces(values, PIECE_BYTES):
+                        piece = np.ascontiguousarray(values[rows], values.dtype.name).reshape(-1)
+                        pieces.append((piece.nbytes, 0 if self._cipher.key else _checksum(piece.view(np.uint8))))
+                        write(piece.view(np.uint8).data)
+                        if shard.name in weights and piece.size:
+                            extremes += float(piece.min().real) + float(piece.max().real)
                 if isnan(extremes):  # as for checkpoints, infinities of one sign may be a mask
                     self.problem = f"the weights {shard.name.partition('model/')[2]} are not finite"
                     return
@@ -190,8 +229,11 @@ class _SlotWriter:
     def complete(self, index: Index) -> None:
         if not self.problem:
             text = json.dumps({**index, "parts": self._parts}).encode()
+            content = b"[%10d,%s]" % (crc32(text), text)
+            if key := self._cipher.key:
+                content = key.seal(content, ("snapshot index", self._file.name))
             with self._noting_problem():
-                self._file.with_suffix(".json").write_bytes(b"[%10d,%s]" % (crc32(text), text))
+                self._file.with_suffix(".json").write_bytes(content)
 
     def remove(self) -> None:
         for file in (self._file.with_suffix(".json"), self._file):
@@ -203,12 +245,18 @@ class NodeSnapshot(Checkpoint):
     """It lists the arrays of all nodes, and reads those of this one, until its slot is written again."""
 
     def __init__(
-        self, files: Mapping[Path, Index], own: Path, listed: Listed, on_unreadable: Callable[[str], None]
+        self,
+        files: Mapping[Path, Index],
+        own: Path,
+        listed: Listed,
+        on_unreadable: Callable[[str], None],
+        key: SecretKey | None,
     ) -> None:
         """`files`: those of the ranks of this node; `own` is among them."""
         first, index = next(iter(files.items()))
         self.path, self.step, self.state = first.parent, index["identity"][0], index["state"]
         self.arrays = {name: StoredArray(dtype, shape) for name, (dtype, shape, _) in listed.items()}
+        self._cipher = _PartCipher(key, index["identity"])
         self._numbers = {name: number for name, (*_, number) in listed.items() if number}
         self._on_unreadable, self._own, self._first = on_unreadable, own, first
         self._fetched, self._fetched_bytes = first.with_name(_FETCHED), 0
@@ -243,9 +291,10 @@ class NodeSnapshot(Checkpoint):
             with suppress(OSError), self._fetched.open("ab" if self._fetched_bytes else "wb") as file:
                 _check_room(self._fetched.parent, values.nbytes, 1)
                 if file.tell() == self._fetched_bytes:  # after a failure the file stays too short for `read`
-                    file.write(values.reshape(-1).view(np.uint8).data)
+                    with self._cipher.writing(file, name) as write:
+                        write(values.reshape(-1).view(np.uint8).data)
         self._boxes[name].append((box, self._fetched, self._fetched_bytes))
-        self._fetched_bytes += values.nbytes
+        self._fetched_bytes += self._cipher.stored_bytes(values.nbytes)
 
     def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
         """See `Checkpoint.read`."""
@@ -259,13 +308,15 @@ class NodeSnapshot(Checkpoint):
             for box, path, position in self._boxes[name]:
                 if (common := overlap(wanted, box)) is not None:
                     place = moved(common, wanted) or ...
-                    with path.open("rb") as file:
-                        read_box(file, position, _shape(box), moved(common, box), result[place])
+                    with self._cipher.open(path, name, position, prod(_shape(box)) * result.itemsize) as file:
+                        read_box(file, file.tell(), _shape(box), moved(common, box), result[place])
                     is_read[place] = True
             if is_read.all():
                 return result
         except OSError as error:
             why = f"{name} could not be read from {self.path}: {error.strerror}"
+        except AuthenticationError as error:
+            why = str(error)
         with suppress(OSError):
             Path(self.path, _UNUSABLE).write_text(why, encoding="utf-8")
         self._on_unreadable(cause := f"the snapshot of step {self.step} cannot be used: {why}")
@@ -284,23 +335,29 @@ def _shape(box: Slices) -> tuple[int, ...]:
     return tuple(cut.stop - cut.start for cut in box)
 
 
-def _read_index(file: Path) -> Index:
+def _read_index(file: Path, key: SecretKey | None) -> Index:
     """Empty if it is missing, torn, or of another format."""
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, AuthenticationError):
         content = file.with_suffix(".json").read_bytes()
+        content = key.unseal(content, ("snapshot index", file.name), file) if key else content
         checksum, _, text = content[1:-1].partition(b",")
         if int(checksum) == crc32(text) and (index := dict(json.loads(text)))["format"] == FORMAT:
             return index
     return {}
 
 
-def _is_intact(path: Path, index: Index) -> bool:
-    with suppress(OSError), path.open("rb") as file:
-        return all(
-            len(content := file.read(length)) == length and _checksum(np.frombuffer(content, np.uint8)) == checksum
-            for part in index["parts"]
-            for length, checksum in part["pieces"]
-        )
+def _is_intact(path: Path, index: Index, key: SecretKey | None) -> bool:
+    def is_whole(part: Mapping[str, Any]) -> bool:
+        total = sum(length for length, _ in part["pieces"])
+        with _PartCipher(key, index["identity"]).open(path, part["name"], part["position"], total) as file:
+            return all(
+                len(content := file.read(length)) == length
+                and (key or _checksum(np.frombuffer(content, np.uint8)) == checksum)
+                for length, checksum in part["pieces"]
+            )
+
+    with suppress(OSError, AuthenticationError):
+        return path.exists() and all(map(is_whole, index["parts"]))
     return False
 
 

@@ -8,8 +8,8 @@ publish(comm, draft, [written], keep)          all ranks; rank 0 adds the manife
 
 from __future__ import annotations
 
-import hashlib
 import json
+import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -53,8 +53,8 @@ def begin(comm: Communicator, storage: Storage, step: int, state: Mapping[str, A
     if comm.rank == 0:
         with attempt.noting_failure(0):
             name = storage.begin(manifest.name_of(step))
-    name, failure = comm.gather_objects((name, attempt.failure))[0]
-    return Draft(storage, name, step, encoded, comm.rank, failure)
+    name, failure, save_name = comm.gather_objects((name, attempt.failure, secrets.token_hex(16)))[0]
+    return Draft(storage, name, step, encoded, comm.rank, failure, save_name)
 
 
 def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], keep: int | None = None) -> Location:
@@ -117,9 +117,8 @@ def _complete(draft: Draft, entries: dict[str, dict[str, Any]]) -> WriteFailure 
     storage, attempt = draft.storage, WrittenFiles()
     with attempt.noting_failure(draft.rank):
         with closing(storage.create(draft.name, manifest.STATE)) as file:
-            file.write(draft.state)
-        entries[manifest.STATE] = {"bytes": len(draft.state), "sha256": hashlib.sha256(draft.state).hexdigest()}
-        content = manifest.build(draft.step, manifest.next_sequence(storage), entries)
+            entries[manifest.STATE] = draft.fill(file, manifest.STATE, [draft.state])
+        content = manifest.build(draft.step, manifest.next_sequence(storage), entries, storage.key, draft.save)
         manifest.check_sizes(storage, draft.name, content)
         with closing(storage.create(draft.name, manifest.NAME)) as file:
             file.write(manifest.encode(content))

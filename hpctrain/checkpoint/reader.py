@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import weakref
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from math import prod
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -16,9 +17,10 @@ from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.cuts import StoredArray, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Location, Storage
-from hpctrain.checkpoint.tensor_file import find_tensors, read_box
+from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
-from hpctrain.errors import CheckpointError
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
 
@@ -41,9 +43,10 @@ class Checkpoint:
         """Raises CheckpointError if a file is missing or has a wrong size, or if the manifest is invalid.
 
         Contents of array files are checked by `verify`. `content`: the manifest, if a rank has checked the sizes.
+        Any damage of an encrypted checkpoint raises AuthenticationError instead, here and in all methods.
         """
         content = content or _checked_manifest(storage, name)
-        self._storage, self._name = storage, name
+        self._storage, self._name, self._save = storage, name, content.get("save", "")
         self.path = storage.location(name)
         self.step: int = content["step"]
         self.written: str = content["written"][:19]
@@ -58,7 +61,23 @@ class Checkpoint:
         self._arrays_of: dict[str, list[str]] = {kind: [] for kind in self._files_of}
         for array in self.arrays:
             self._arrays_of[array.partition("/")[0]].append(array)
-        self.state = _read_state(storage, name)
+        self.state = self._read_state()
+
+    def _open(self, file: str) -> BinaryIO:
+        opened, key = self._storage.open(self._name, file), self._storage.key
+        context = manifest.file_context(self.step, self._save, file)
+        return key.reader(opened, context, f"{self.path}: {file}") if key else opened
+
+    def _read_state(self) -> dict[str, Any]:
+        try:
+            with self._open(manifest.STATE) as opened:
+                state = json.loads(opened.read())
+        except (OSError, ValueError, RecursionError) as error:
+            why = "nested too deeply" if isinstance(error, RecursionError) else error
+            raise CheckpointError(f"{self.path}: {manifest.STATE} cannot be read: {why}") from error
+        if not isinstance(state, dict):
+            raise CheckpointError(f"{self.path}: {manifest.STATE} is damaged: it does not contain names with values")
+        return state
 
     def names(self, kind: str) -> list[str]:
         """The names of the arrays of one kind, "model" for instance, without the kind."""
@@ -85,7 +104,10 @@ class Checkpoint:
         """Read every byte, or one part of the files; raises CheckpointError if any has changed. Returns itself."""
         for file, entry in [*self._files.items()][part::parts]:
             with self._reading(file) as opened:
-                if hashlib.file_digest(opened, "sha256").hexdigest() != entry.get("sha256"):  # type: ignore[arg-type]
+                if self._storage.key:
+                    while opened.read(PIECE_BYTES):  # which authenticates
+                        pass
+                elif hashlib.file_digest(opened, "sha256").hexdigest() != entry.get("sha256"):  # type: ignore[arg-type]
                     raise CheckpointError(f"{self.path}: {file} is damaged: its SHA-256 differs from the manifest")
                 if file.endswith(".safetensors"):
                     self._tensors(file, opened)
@@ -96,9 +118,9 @@ class Checkpoint:
         """A file, at its start. The first ones stay open, so a running job may prune the checkpoint meanwhile."""
         try:
             if file not in self._opened and len(self._opened) < _MOST_OPEN_FILES:
-                self._opened[file] = self._closing.enter_context(self._storage.open(self._name, file))
+                self._opened[file] = self._closing.enter_context(self._open(file))
             kept = self._opened.get(file)
-            with nullcontext(kept) if kept else self._storage.open(self._name, file) as opened:
+            with nullcontext(kept) if kept else self._open(file) as opened:
                 opened.seek(0)
                 yield opened
         except OSError as error:
@@ -138,16 +160,21 @@ def verified(storage: Storage, name: str, comm: Communicator) -> Checkpoint:
     return ranks.each(lambda: Checkpoint(storage, name, content).verify(comm.rank, comm.size))
 
 
-def read(path: Path, comm: Communicator) -> Checkpoint:
+def read(path: Path, comm: Communicator, key: SecretKey | None = None) -> Checkpoint:
     """The `verified` checkpoint in the directory `path`. All ranks."""
-    return verified(Folder(path.parent), path.name, comm)
+    return verified(Folder(path.parent, key), path.name, comm)
 
 
 def newest(storage: Storage, comm: Communicator) -> tuple[Checkpoint | None, list[str]]:
     """The `verified` checkpoint that was written last, or None, and a message for each damaged one that is newer.
 
-    All ranks; they try those that rank 0 lists.
+    All ranks; they try those that rank 0 lists. An encrypted one that was changed is not skipped, because the run would
+    go back without the user's consent: that raises AuthenticationError.
     """
+    if storage.key:
+        RankGroup(comm.rank, comm.size, comm.gather_objects).each(
+            lambda: None if comm.rank else authenticate_all(storage)
+        )
     skipped: list[str] = []
     for name in comm.gather_objects(manifest.newest_first(storage) if comm.rank == 0 else [])[0]:
         try:
@@ -157,9 +184,22 @@ def newest(storage: Storage, comm: Communicator) -> tuple[Checkpoint | None, lis
     return None, skipped
 
 
+def authenticate_all(storage: Storage) -> None:
+    """Raise AuthenticationError if any manifest was changed: each has a say in which checkpoint is the newest."""
+    for name in storage.names():
+        with suppress(CheckpointError):  # pruned meanwhile
+            _checked_manifest(storage, name)
+
+
 def _checked_manifest(storage: Storage, name: str) -> dict[str, Any]:
-    content = manifest.load(storage, name)
-    manifest.check_sizes(storage, name, content)
+    try:
+        content = manifest.load(storage, name)
+        manifest.authenticate(storage, name, content)
+        manifest.check_sizes(storage, name, content)
+    except CheckpointError as error:
+        if storage.key and name in storage.names():
+            raise AuthenticationError(str(error)) from None
+        raise
     return content
 
 
@@ -175,14 +215,3 @@ def _arrays(path: Location, content: Mapping[str, Any], files_of: Mapping[str, l
         if stored.num_stored < prod(stored.shape):
             raise CheckpointError(f"{path}: {name} has only {stored.num_stored:,} of {prod(stored.shape):,} elements")
     return arrays
-
-
-def _read_state(storage: Storage, name: str) -> dict[str, Any]:
-    path = storage.location(name)
-    try:
-        state = manifest.load_json(storage, name, manifest.STATE)
-    except (OSError, ValueError) as error:
-        raise CheckpointError(f"{path}: {manifest.STATE} cannot be read: {error}") from error
-    if not isinstance(state, dict):
-        raise CheckpointError(f"{path}: {manifest.STATE} is damaged: it does not contain names with values")
-    return state

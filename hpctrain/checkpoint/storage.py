@@ -8,6 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from hpctrain.encryption.cipher import SecretKey
+
 Location = Path | str
 """Where a checkpoint is, for the user."""
 
@@ -30,6 +32,10 @@ class Storage(Protocol):
 
     Methods raise OSError, with a `strerror` for the user; FileNotFoundError if a checkpoint or a file does not exist.
     """
+
+    @property
+    def key(self) -> SecretKey | None:
+        """That of an encrypted run. Writers and readers apply it: the storage only sees encrypted bytes."""
 
     def location(self, name: str = "") -> Location:
         """Where the checkpoint of this name is, or the storage itself. It need not exist."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,9 +18,11 @@ from typing import Any
 import numpy as np
 
 from hpctrain.checkpoint.cuts import describe_file
+from hpctrain.checkpoint.manifest import file_context
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
 from hpctrain.checkpoint.storage import NewFile, Storage
 from hpctrain.checkpoint.tensor_file import encode_tensors
+from hpctrain.encryption.cipher import encrypted_size
 from hpctrain.errors import CheckpointError
 
 
@@ -43,6 +45,7 @@ class Draft:
         state: the content of its state.json.
         rank: this rank, for messages.
         failure: why it could not be created; then nothing is written.
+        save: a random name, which tells encrypted files from those of another save of the same step.
     """
 
     storage: Storage
@@ -51,6 +54,21 @@ class Draft:
     state: bytes
     rank: int
     failure: WriteFailure | None
+    save: str
+
+    def fill(self, file: NewFile, name: str, pieces: Iterable[bytes | memoryview]) -> dict[str, Any]:
+        """Write the content of its file `name`, and encrypt or hash it. Returns the entry for the manifest."""
+        if key := self.storage.key:
+            writer = key.writer(file.write, file_context(self.step, self.save, name))
+            length = sum(map(writer.write, pieces))
+            writer.finish()
+            return {"bytes": encrypted_size(length)}
+        digest, length = hashlib.sha256(), 0
+        for piece in pieces:
+            file.write(piece)
+            digest.update(piece)
+            length += len(piece)
+        return {"bytes": length, "sha256": digest.hexdigest()}
 
 
 @dataclass
@@ -95,7 +113,7 @@ def write(draft: Draft, snapshot: CheckpointSnapshot) -> WrittenFiles:
             with written.noting_failure(draft.rank):
                 file = draft.storage.create(draft.name, name)
                 try:
-                    written.entries[name], not_finite = _write_file(file, tensors, snapshot.weights)
+                    written.entries[name], not_finite = _write_file(draft, file, name, tensors, snapshot.weights)
                     written.not_finite |= not_finite
                 finally:
                     closings.append(thread.submit(file.close))
@@ -105,9 +123,10 @@ def write(draft: Draft, snapshot: CheckpointSnapshot) -> WrittenFiles:
     return written
 
 
-def _write_file(file: NewFile, tensors: Mapping[str, Held], weights: frozenset[str]) -> tuple[dict[str, Any], set[str]]:
+def _write_file(
+    draft: Draft, file: NewFile, name: str, tensors: Mapping[str, Held], weights: frozenset[str]
+) -> tuple[dict[str, Any], set[str]]:
     """Returns its entry for the manifest, and the names of the weights that are not finite."""
-    digest, length = hashlib.sha256(), 0
     sums = dict.fromkeys((key for key, (shard, _) in tensors.items() if shard.name in weights), 0.0)
 
     def add_up(key: str, piece: np.ndarray) -> None:
@@ -115,10 +134,6 @@ def _write_file(file: NewFile, tensors: Mapping[str, Held], weights: frozenset[s
             sums[key] += piece.sum()
 
     with np.errstate(over="ignore", invalid="ignore"):
-        for content in encode_tensors({key: values for key, (_, values) in tensors.items()}, add_up):
-            file.write(content)
-            digest.update(content)
-            length += len(content)
-    parts = describe_file((shard, values.dtype.name) for shard, values in tensors.values())
-    entry = {"bytes": length, "sha256": digest.hexdigest(), "parts": parts}
+        entry = draft.fill(file, name, encode_tensors({key: values for key, (_, values) in tensors.items()}, add_up))
+    entry["parts"] = describe_file((shard, values.dtype.name) for shard, values in tensors.values())
     return entry, {tensors[key][0].name for key, total in sums.items() if np.isnan(total)}

@@ -20,6 +20,7 @@ from hpctrain.backup.restore import find_backup, restore
 from hpctrain.backup.store import BackupStore
 from hpctrain.backup.upload import Uploader
 from hpctrain.comm.communicator import Communicator
+from hpctrain.encryption.cipher import SecretKey
 from hpctrain.errors import CheckpointError, InputError, SettingsError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.layout.rank_group import RankGroup
@@ -61,10 +62,11 @@ class RunBackup:
         self._warned: set[str] = set()
         self._process = os.getpid()
 
-    def open(self, find_checkpoint: Callable[[], T]) -> T:
+    def open(self, find_checkpoint: Callable[[], T], key: Callable[[], SecretKey | None] = lambda: None) -> T:
         """The result of `find_checkpoint`, after a restore if it needs one. From then on checkpoints are copied.
 
-        Raises InputError for a wrong place, and CheckpointError.
+        `key`: returns that of the run, after `find_checkpoint`. Raises InputError for a wrong place, and
+        CheckpointError.
         """
         is_auto = self._settings.run.resume == "auto"
         if is_auto and not self._comm.gather_objects(self._comm.rank == 0 and self._run_dir.has_checkpoint)[0]:
@@ -75,6 +77,7 @@ class RunBackup:
             if not (is_auto and self._restore()):
                 raise
             found = find_checkpoint()
+        self._run_dir = RunDir(self._run_dir.path, key())
         registering = self._ranks.each(lambda: None if self._comm.rank else self._start())
         if self._wait(registering, _SILENCE_AT_START_SECONDS):
             self._ranks.each(lambda: self._refuse_wrong_place(registering.exception() if registering else None))

@@ -21,7 +21,8 @@ from hpctrain.checkpoint.snapshot import CheckpointSnapshot
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.write import Draft, write
 from hpctrain.comm.communicator import Communicator
-from hpctrain.errors import CheckpointError, SettingsError
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.errors import AuthenticationError, CheckpointError, SettingsError
 from hpctrain.formatting import count, size
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.supervision import tell_failure
@@ -92,7 +93,7 @@ class CheckpointSaver:
         when = " and ".join(text for text, is_set in intervals.items() if is_set)
         when = when + ", in the background" * self._in_background if when else "at a stop and at the end"
         snapshots = "; snapshots in memory" + ("" if seconds == "auto" else f" every {seconds:g} s")
-        return when + snapshots * bool(self._memory)
+        return when + snapshots * bool(self._memory) + "; encrypted" * settings.is_encrypted
 
     # The start
 
@@ -254,12 +255,12 @@ class CheckpointSaver:
 
 
 def find_checkpoint(
-    resume: str, run_dir: RunDir, comm: Communicator
+    resume: str, run_dir: RunDir, comm: Communicator, key: SecretKey | None = None
 ) -> tuple[reader.Checkpoint | None, tuple[str, ...]]:
     """The checkpoint to continue from, the same on every rank, and notes for the user about others. All ranks.
 
     With "auto" and no checkpoint, training starts from the beginning. Raises CheckpointError, on every rank, if there
-    are checkpoints but none can be read, or the requested one cannot be read.
+    are checkpoints but none can be read, or the requested one cannot be read. `key`: that of the requested one.
     """
     if resume == "no":
         if comm.gather_objects(comm.rank == 0 and run_dir.has_checkpoint)[0]:
@@ -269,8 +270,11 @@ def find_checkpoint(
             )
         return None, ()
     if resume != "auto":
-        return reader.read(Path(resume), comm), ()
-    checkpoint, problems = reader.newest(run_dir.storage, comm)
+        return reader.read(Path(resume), comm, key), ()
+    try:
+        checkpoint, problems = reader.newest(run_dir.storage, comm)
+    except AuthenticationError as error:
+        raise AuthenticationError(f"{error}. To continue without that checkpoint, move it away") from None
     if checkpoint is None and problems:
         raise CheckpointError("no readable checkpoint: " + "; ".join(problems))
     if checkpoint is None:

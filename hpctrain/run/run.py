@@ -30,6 +30,8 @@ from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.comm.trace_json import Trace, trace_json
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.encryption.keyring import Keyring
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.job.record import script_record
@@ -38,13 +40,14 @@ from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
 from hpctrain.launch.supervision import supervision
+from hpctrain.launch.user_key import key_source, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.backup import RunBackup
-from hpctrain.run.checkpoint_saver import CheckpointSaver, Snapshots, find_checkpoint
+from hpctrain.run.checkpoint_saver import CheckpointSaver, Found, Snapshots, find_checkpoint
 from hpctrain.run.device import describe_device, use_torch_device
 from hpctrain.run.gpu import Gpu, use_gpu
 from hpctrain.run.keep_best import BestCheckpoint
@@ -102,6 +105,7 @@ class Run:
     run_dir: RunDir
     saver: CheckpointSaver
     quick_stop: QuickStop
+    keyring: Keyring
     tracked: TrackedState
     timer: StepTimer
 
@@ -153,6 +157,7 @@ class Run:
 
     def _join(self, world: World, settings: RunSettings) -> None:
         self.world, self.settings, self.session = world.group, settings, Session(world)
+        self.keyring = Keyring(key_source(settings.checkpoint.key_file, settings.checkpoint.key_command))
         self._trace = Trace() if settings.run.trace else None
         self.timer = StepTimer(world.group.traffic, self._trace)
 
@@ -165,16 +170,26 @@ class Run:
         self.quick_stop = QuickStop(world.comm, run_dir.storage, self.settings.checkpoint.keep, self.note)
         self.tracked = TrackedState(world, None, self.note)
 
-    def _find_checkpoint(self) -> Checkpoint | None:
+    def _unlock_and_find(self) -> Found:
+        """After a restore, which brings the wrapped key."""
         world, resume, memory = self.world, self.settings.run.resume, None
+        unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, resume, self.keyring.source)
+        key, key_to_resume = self.session.world.ranks.collect(lambda: (None, None) if world.rank else unlock())[0]
+        if key:
+            self.run_dir, self.keyring.run_key = replace(self.run_dir, key=key), key
+            self.saver.storage = self.run_dir.storage
         if (files := supervision()) and (folder := files.snapshots()):
-            memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]))
-        on_disk = partial(find_checkpoint, resume, self.run_dir, world.comm)
-        find = partial(self.saver.find, resume, on_disk, memory)
+            memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]), key)
+        on_disk = partial(find_checkpoint, resume, self.run_dir, world.comm, key_to_resume)
+        return self.saver.find(resume, on_disk, memory)
+
+    def _find_checkpoint(self) -> Checkpoint | None:
+        world, find = self.world, self._unlock_and_find
+        self._until_the_end.enter_context(self.keyring.in_use())
         if self.settings.checkpoint.backup:
             self._backup = RunBackup(self.settings, self.run_dir, world.comm, self.note, self.warn)
             self._until_the_end.callback(self._backup.close)
-        checkpoint, notes = self._backup.open(find) if self._backup else find()
+        checkpoint, notes = self._backup.open(find, lambda: self.run_dir.key) if self._backup else find()
         self._notes += notes
         return checkpoint
 
@@ -598,8 +613,8 @@ class Run:
             say(f"hpctrain: while ending: {another}", file=sys.stderr)
 
 
-def write_arrays(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
-    """A whole .npz file."""
+def write_arrays(path: Path, arrays: Mapping[str, np.ndarray], key: SecretKey | None = None) -> None:
+    """A whole .npz file; with a key, an encrypted one."""
     content = io.BytesIO()
     np.savez(content, **arrays)  # type: ignore[arg-type]
-    write_whole(path, content.getvalue())
+    write_whole(path, key.seal(content.getvalue(), [path.name]) if key else content.getvalue())

@@ -35,6 +35,7 @@ from pathlib import Path
 
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Storage
+from hpctrain.encryption.cipher import SecretKey
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
 from hpctrain.whole_file import why_not_written
@@ -51,6 +52,7 @@ class RunDir:
     """The directory of one run. Rank 0 makes it with `open`; other ranks use `RunDir(path)`."""
 
     path: Path
+    key: SecretKey | None = None  # of an encrypted run, once it is unlocked
 
     @classmethod
     def open(cls, run: Run) -> RunDir:
@@ -193,7 +195,7 @@ class RunDir:
     @property
     def storage(self) -> Storage:
         """Writes, lists and reads the checkpoints."""
-        return Folder(self.checkpoints)
+        return Folder(self.checkpoints, self.key)
 
     @property
     def has_checkpoint(self) -> bool:

@@ -15,6 +15,8 @@ from hpctrain.checkpoint import manifest, reader
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.checkpoint.weights import describe_weights, weight_arrays
 from hpctrain.comm.communicator import Communicator
+from hpctrain.encryption.keyring import Keyring
+from hpctrain.encryption.keys import read_wrapped
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.job.settings import Training
 from hpctrain.layout.rank_group import RankGroup
@@ -89,8 +91,10 @@ def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _
     if kind == "file":
         file = ranks.each(lambda: WeightFile(path))
         return {name: _Given(shape, partial(file.read, name)) for name, shape in file.shapes.items()}, str(path)
+    folder = path.parent if kind == "checkpoint" else RunDir(path).checkpoints
+    key = ranks.collect(lambda: None if comm.rank else read_wrapped(folder, Keyring.current().source))[0]
     found, problems = (
-        (reader.read(path, comm), []) if kind == "checkpoint" else reader.newest(RunDir(path).storage, comm)
+        (reader.read(path, comm, key), []) if kind == "checkpoint" else reader.newest(RunDir(path, key).storage, comm)
     )
     if found is None:
         raise CheckpointError(

@@ -73,7 +73,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
     if run.world.rank == 0 and trainer.data.preparation:
-        write_arrays(run.run_dir.preparation, trainer.data.preparation)
+        write_arrays(run.run_dir.preparation, trainer.data.preparation, run.run_dir.key)
     run.describe(record_content(job, asked))
     info = run_info(trainer, (*staged.notes, *trainer.notes, *trainer.data.report, *notes))
     run.begin(info if task is None else replace(info, how_to_continue=how_to_continue(job.run, run.dir)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ from hpctrain.data.sources.names import shown
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
+from hpctrain.launch.user_key import unlocked
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.find_run import find_run
@@ -169,7 +171,9 @@ class TrainedModel:
         raise InputError(f'missing column "{parts[0].removesuffix("[0]")}"; the model needs {shown(self.features)}')
 
 
-def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, task: Task | None = None) -> Any:
+def load_model(
+    run: str | Path = "", *, best: bool = False, ema: bool = True, task: Task | None = None, key_file: str | Path = ""
+) -> Any:
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
     `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
@@ -177,12 +181,14 @@ def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, ta
 
     `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
     has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
+    `key_file`: of an encrypted run; default: by the environment, or the one that the run was given.
 
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
     run_dir = find_run(str(run), is_trained=True)
+    run_dir = RunDir(run_dir.path, unlocked(run_dir.checkpoints, key_file).key)
     checkpoint, problems = (
-        (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo()), [])
+        (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key), [])
         if best
         else newest(run_dir.storage, Solo())
     )
@@ -228,7 +234,8 @@ def load_model(run: str | Path = "", *, best: bool = False, ema: bool = True, ta
 def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
     """The content of preparation.npz. For a run of the first release, which wrote none, it is found from the data."""
     if run_dir.preparation.exists():
-        with np.load(run_dir.preparation) as arrays:
+        path, key = run_dir.preparation, run_dir.key
+        with np.load(io.BytesIO(key.unseal(path.read_bytes(), [path.name], path)) if key else path) as arrays:
             return dict(arrays)
     job = with_present_paths(record).job()
     try:

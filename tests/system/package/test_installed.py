@@ -144,6 +144,7 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "local -n 3 collectives.py": "mean 2.0",
         "train houses.toml training.max_steps=3 run.curves=false": "completed",
         "supervise --ranks 2 houses.toml training.max_steps=3 run.curves=false": "goodput",
+        "key new my.key": "a new key",
         "doctor": "Open MPI",
         f"plan digits_mlp.toml model.engine={engine} --ranks 4": "memory",
         "submit houses.toml --site cpu.toml --nodes 2 --ranks-per-node 8 --time 1:00:00 --dry-run": "#SBATCH --nodes=2",

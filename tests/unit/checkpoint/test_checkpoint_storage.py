@@ -40,6 +40,7 @@ class Memory:
 
     files: dict[str, dict[str, bytearray]] = field(default_factory=dict)
     failing: tuple[str, str] = ("", "")
+    key = None
 
     def location(self, name: str = "") -> str:
         return f"memory://{name}"

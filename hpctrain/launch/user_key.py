@@ -1,0 +1,86 @@
+"""Finds the user's key, and unlocks the checkpoints of a run with it."""
+
+from __future__ import annotations
+
+from os.path import expanduser
+from pathlib import Path
+
+from hpctrain.checkpoint.folder import Folder
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
+from hpctrain.errors import AuthenticationError, SettingsError
+from hpctrain.job.record import read_record
+from hpctrain.job.settings import Checkpoint
+from hpctrain.launch.environment import key_variables
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.url import is_url
+
+
+def key_source(file: str | Path = "", command: str = "") -> KeySource:
+    """These, or else what the environment names."""
+    return KeySource(expanduser(file), command) if file or command else KeySource(*key_variables())
+
+
+def source_for(folder: Path, key_file: str | Path = "") -> KeySource:
+    """For a folder of checkpoints; the last choice is the key file in job.json. A command there is never run."""
+    job = RunDir(folder.resolve().parent).job
+    if (source := key_source(key_file)) or not (job.exists() and (folder / WRAPPED_KEY).exists()):
+        return source
+    return KeySource(str(read_record(job).settings.get("checkpoint.key_file", "")))
+
+
+def unlocked(folder: Path, key_file: str | Path = "") -> Folder:
+    """These checkpoints, to be read outside of a run. With `key_file` they must be encrypted. Raises InputError."""
+    key = read_wrapped(folder, source_for(folder, key_file))
+    if key_file and not key:
+        raise _not_encrypted(folder)
+    return Folder(folder, key)
+
+
+def run_keys(
+    run_dir: RunDir, settings: Checkpoint, resume: str, source: KeySource
+) -> tuple[SecretKey | None, SecretKey | None]:
+    """That of the run, which its first start creates, and that of a checkpoint that `resume` names by its path.
+
+    For the holder of the lock. Raises InputError.
+    """
+    named = None if resume in ("no", "auto") else _key_to_continue(Path(resume).parent, settings, source)
+    return _own_key(run_dir, settings, source), named
+
+
+def _key_to_continue(folder: Path, settings: Checkpoint, source: KeySource) -> SecretKey | None:
+    if settings.encryption == "auto" and not settings.is_encrypted:
+        _check_plain(folder)
+    key = read_wrapped(folder, source)
+    if settings.is_encrypted and not key:
+        raise _not_encrypted(folder)
+    return key
+
+
+def _own_key(run_dir: RunDir, settings: Checkpoint, source: KeySource) -> SecretKey | None:
+    if not settings.is_encrypted:
+        _check_plain(run_dir.checkpoints)
+        return None
+    source.check_outside(run_dir.path)
+    if settings.backup and not is_url(settings.backup):
+        source.check_outside(settings.backup)
+    if not (key := read_wrapped(run_dir.checkpoints, source)):
+        if run_dir.has_checkpoint:
+            raise _not_encrypted(run_dir.checkpoints)
+        write_wrapped(run_dir.checkpoints, key := SecretKey.new(), source)
+    return key
+
+
+def _check_plain(folder: Path) -> None:
+    if (folder / WRAPPED_KEY).exists():
+        raise SettingsError(
+            f"{folder} is encrypted, but this run is not: set checkpoint.key_file or checkpoint.key_command, or "
+            "checkpoint.encryption=true for a key in the environment"
+        )
+
+
+def _not_encrypted(folder: Path) -> AuthenticationError:
+    return AuthenticationError(
+        f"a key is given, but {folder} has no {WRAPPED_KEY}: restore that file if it was lost. A run that began "
+        "without encryption stays so; an encrypted one can start from its weights, with training.initial_weights"
+    )
