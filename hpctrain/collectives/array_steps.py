@@ -11,15 +11,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from math import prod
+from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, dtype_name, gpu_arrays_of, library_of
+from hpctrain.collectives import by_size
 from hpctrain.collectives.agreement import SHORT_BYTES, require_same_call
-from hpctrain.collectives.all_gather import all_gather_steps
-from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.collectives.broadcast import broadcast_steps
 from hpctrain.collectives.messages import (
@@ -31,12 +30,10 @@ from hpctrain.collectives.messages import (
     sendable,
 )
 from hpctrain.collectives.operands import shape_but_length
-from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker
 from hpctrain.comm.communicator import Communicator, Request, Steps, run, steps_of, wait_for
 from hpctrain.comm.operation import Op
-from hpctrain.layout.blocks import blocks
-from hpctrain.layout.segments import segments
+from hpctrain.layout.blocks import block, block_start
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -128,14 +125,14 @@ def copied(array: Any) -> np.ndarray:
 
 
 def all_reduce(comm: Communicator, array: Any, op: Op) -> ArrayCall[Any]:
-    """Uses the library's asynchronous all-reduce if `comm` has one, otherwise a ring; in place. All ranks.
+    """Uses the library's asynchronous all-reduce if `comm` has one, otherwise `by_size`; in place. All ranks.
 
     Ranks must know that their arrays have the same length and dtype.
     """
     buffer, result = _combined_in_place(comm, array, op)
     if comm.native:
         return ArrayTransfer(comm.native.all_reduce_async(buffer, op), buffer.nbytes, result)
-    return ArraySteps(ring_steps(comm, buffer, op.pairwise), result)
+    return ArraySteps(by_size.all_reduce_steps(comm, buffer, op.pairwise), result)
 
 
 def compared_all_reduce(comm: Communicator, array: Any, op: Op, call: str) -> ArraySteps[None, Any]:
@@ -144,16 +141,15 @@ def compared_all_reduce(comm: Communicator, array: Any, op: Op, call: str) -> Ar
     flat = buffer.reshape(-1)
     if flat.nbytes <= SHORT_BYTES:
         return ArraySteps(require_same_call(comm, call, flat, op.pairwise), result)
-    return ArraySteps(ring_steps(comm, flat, op.pairwise), result).after(require_same_call(comm, call))
+    return ArraySteps(by_size.all_reduce_steps(comm, flat, op.pairwise), result).after(require_same_call(comm, call))
 
 
 def reduce_scatter(comm: Communicator, array: Any, op: Op) -> ArraySteps[None, Any]:
     """Returns a new 1-D array: this rank's block of the combination. All ranks."""
     buffer = copied(array).reshape(-1)
     op.check(buffer.dtype)
-    parts = [buffer[cut] for cut in blocks(buffer.size, comm.size)]
-    steps = reduce_scatter_steps(comm, [segments(part) for part in parts], op)
-    return ArraySteps(steps, lambda _: _array_of(parts[comm.rank].copy(), array))
+    steps = by_size.reduce_scatter_steps(comm, buffer, partial(block_start, buffer.size, comm.size), op)
+    return ArraySteps(steps, lambda _: _array_of(buffer[block(buffer.size, comm.size, comm.rank)].copy(), array))
 
 
 def all_gather(comm: Communicator, array: Any, read: Read = copied) -> ArraySteps[np.ndarray, Any]:
@@ -164,9 +160,10 @@ def all_gather(comm: Communicator, array: Any, read: Read = copied) -> ArrayStep
     def steps() -> Steps[np.ndarray]:
         lengths = yield from exchange_lengths(comm, length, kind)
         gathered = np.empty((sum(lengths), *rest), own.dtype)
-        parts = np.split(gathered.reshape(-1), np.cumsum(lengths)[:-1] * prod(rest))
-        parts[comm.rank][...] = own
-        yield from all_gather_steps(comm, [segments(sendable(part)) for part in parts])
+        rows, buffer = np.cumsum([0, *lengths]), sendable(gathered.reshape(-1))
+        gathered[rows[comm.rank] : rows[comm.rank + 1]] = own.reshape(length, *rest)
+        edges = rows * (buffer.size // max(len(gathered), 1))
+        yield from by_size.all_gather_steps(comm, buffer, edges.item)
         return gathered
 
     return ArraySteps(steps(), lambda gathered: _of_bits(gathered, array))

@@ -5,8 +5,8 @@
     all-reduce   rank q gets block q of all ranks, sums them, and sends the sum      2 steps
 
 Messages and bytes are as many as in a ring, which needs p-1 steps for an all-gather and 2 (p-1) for an all-reduce. This
-matters in the background, where a step lasts until the next poll. Long arrays and many ranks are left to rings: their
-messages would queue at the receiver's link, and each pair of ranks needs a connection.
+matters in the background, where a step lasts until the next poll. Long arrays and many ranks are left to `by_size`:
+their messages would queue at the receiver's link, and each pair of ranks needs a connection.
 
 Thakur, Rabenseifner and Gropp, "Optimization of collective communication operations in MPICH", IJHPCA 19 (2005),
 section 4.3 (medium messages).

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import dtype_name
+from hpctrain.collectives import by_size
 from hpctrain.collectives.agreement import fingerprint
-from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.comm.background import Condition, Expected
 from hpctrain.comm.communicator import Buffer, Communicator, Request, Steps, wait_for
@@ -44,7 +44,7 @@ def exchange_lengths(comm: Communicator, length: int, kind: str) -> Steps[list[i
     """
     headers = np.zeros(comm.size, _HEADER)
     headers[comm.rank] = _header(length, kind)
-    yield from all_gather_steps(comm, [[row] for row in _rows(headers)])
+    yield from by_size.all_gather_steps(comm, headers.view(np.uint8), lambda rank: rank * _HEADER.itemsize)
     if np.ptp(headers["fingerprint"]):
         raise CommunicationError(
             f"all_gather: arrays may only differ in the length of their first axis: {_by_rank(headers)}"

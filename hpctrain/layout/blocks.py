@@ -3,8 +3,17 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise
+
+BlockStarts = Callable[[int], int]
+"""Where the block with an index begins; for the number of blocks, where the last one ends."""
+
+
+def block_start(length: int, parts: int, index: int, grain: int = 1) -> int:
+    """The `BlockStarts` of `blocks`; with a `grain`, those of `aligned_blocks`."""
+    size, longer = divmod(-(-length // grain), parts)
+    return min((index * size + min(index, longer)) * grain, length)
 
 
 def block(length: int, parts: int, index: int) -> slice:
@@ -51,10 +60,8 @@ def aligned_blocks(length: int, parts: int, grain: int) -> list[slice]:
 
     The last block may end anywhere.
     """
-    return [
-        slice(min(cut.start * grain, length), min(cut.stop * grain, length))
-        for cut in blocks(-(-length // grain), parts)
-    ]
+    edges = (block_start(length, parts, index, grain) for index in range(parts + 1))
+    return [slice(start, stop) for start, stop in pairwise(edges)]
 
 
 def merged(slices: Iterable[slice]) -> list[slice]:

@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
+from hpctrain.layout.segments import SEGMENT_BYTES
+
 Rank = TypeVar("Rank", bound=Any)  # a number, or an array of them for all ranks at once
 
 
@@ -33,6 +35,24 @@ def steps_to_reach(size: int) -> int:
 def passing(first: int, size: int) -> list[int]:
     """The blocks of a ring in the order in which they pass a rank that begins with block `first`."""
     return [(first - step) % size for step in range(size)]
+
+
+def prefers_ring(size: int, num_bytes: float) -> bool:
+    """Whether blocks of `num_bytes` in total go round a ring of `size` ranks, and not by `circulant`.
+
+    A ring sums while it sends, and only to neighbours; up to 3 ranks it needs no more steps. On 4 hosts it is preferred
+    above blocks of 16 KiB (`all_reduce/between_nodes.py`). That limit grows with the ring's steps, up to a segment.
+    """
+    return size <= 3 or num_bytes / size > min(4096 * size, SEGMENT_BYTES)
+
+
+def circulant(size: int) -> list[tuple[int, int]]:
+    """For each step of a reduce-scatter, the distance to the receiver and the number of blocks that it gets."""
+    steps = []
+    while size > 1:
+        steps.append((size - size // 2, size // 2))
+        size -= size // 2
+    return steps
 
 
 def parent(place: Rank) -> Rank:

@@ -12,20 +12,17 @@ import numpy as np
 from hpctrain.arrays.library import dtype_name, namespace_of
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import astype
-from hpctrain.collectives import direct
-from hpctrain.collectives.all_gather import all_gather, all_gather_steps
-from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives import by_size, direct
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import Communicator, Steps
+from hpctrain.comm.communicator import Communicator, Steps, run
 from hpctrain.comm.operation import Op
 from hpctrain.compress.build import build_compressor
 from hpctrain.compress.compressor import Collectives, Compressor
 from hpctrain.compress.error_feedback import ErrorFeedback
 from hpctrain.errors import CheckpointError
 from hpctrain.job.settings import Parallel
-from hpctrain.layout.segments import segments
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.state import StateArrays
 from hpctrain.parallel.trainable import Places
@@ -98,9 +95,9 @@ class GroupCollectives:
         yield from ()
 
     def all_gather(self, parts: Sequence[np.ndarray]) -> Steps[None]:
-        """Uses a ring."""
+        """Chooses by size."""
         with self._group.traffic.timed():
-            all_gather(self._group.comm, parts)
+            run(by_size.all_gather_parts_steps(self._group.comm, parts))
         yield from ()
 
     def all_to_all(self, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> Steps[None]:
@@ -124,16 +121,16 @@ class BackgroundCollectives:
         return self._route
 
     def mean(self, array: np.ndarray) -> Steps[None]:
-        """Uses a ring, unless the array is short."""
+        """Chooses by size."""
         if direct.suits(self._channel, [array]):
             return direct.all_reduce_steps(self._channel, array, Op.MEAN)
-        return ring_steps(self._channel, array, Op.MEAN)
+        return by_size.all_reduce_steps(self._channel, array, Op.MEAN)
 
     def all_gather(self, parts: Sequence[np.ndarray]) -> Steps[None]:
-        """Uses a ring, unless the parts are short."""
+        """Chooses by size."""
         if direct.suits(self._channel, parts):
             return direct.all_gather_steps(self._channel, parts)
-        return all_gather_steps(self._channel, [segments(part) for part in parts])
+        return by_size.all_gather_parts_steps(self._channel, parts)
 
     def all_to_all(self, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> Steps[None]:
         """Uses pairwise exchanges, unless the arrays are short."""

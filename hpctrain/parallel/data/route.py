@@ -16,7 +16,7 @@ from hpctrain.arrays.library import device_arrays_of, host_buffer, library_of, o
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import copy_of, empty
 from hpctrain.arrays.side_stream import SideStream
-from hpctrain.collectives.all_gather import all_gather
+from hpctrain.collectives import by_size
 from hpctrain.collectives.device.transport import DeviceTransport, Message
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator, Request, Steps, run
@@ -62,7 +62,7 @@ class Route:
         """Fill `parts[q]` with rank q's own part, for every other rank q; lengths may differ. All ranks."""
         transport = self.transport
         if transport is None:
-            all_gather(self.comm, parts)
+            run(by_size.all_gather_parts_steps(self.comm, parts))
         elif not all(map(len, parts)):  # padding would be most of the bytes
             for rank, part in enumerate(parts):
                 transport.broadcast(part, rank).wait()

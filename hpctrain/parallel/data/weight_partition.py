@@ -8,11 +8,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import numpy as np
 
-from hpctrain.layout.blocks import aligned_blocks, blocks
+from hpctrain.layout.blocks import BlockStarts, aligned_blocks, block_start, blocks
 from hpctrain.layout.topology import Topology
 
 # Slices begin at multiples of the smallest page size, whatever that of this machine is: a bucket of 4 MiB has only
@@ -112,7 +113,12 @@ class NodeSlices:
 
     def owned(self, length: int, itemsize: int) -> slice:
         """This rank's slice."""
-        return self.all_owned(length, itemsize)[self.local_rank]
+        starts = self.starts(length, itemsize)
+        return slice(starts(self.local_rank), starts(self.local_rank + 1))
+
+    def starts(self, length: int, itemsize: int) -> BlockStarts:
+        """Of the slices, by local rank."""
+        return partial(block_start, length, self.num_owners, grain=_grain(itemsize))
 
     def of(self, bucket: np.ndarray) -> slice:
         """This rank's slice of a bucket, a 1-D array."""

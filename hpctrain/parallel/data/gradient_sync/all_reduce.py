@@ -9,17 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from hpctrain.arrays.library import host_buffer
-from hpctrain.collectives.all_gather import all_gather_steps
+from hpctrain.collectives import by_size
 from hpctrain.collectives.all_reduce import choose
-from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.device import operations
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
 from hpctrain.comm.communicator import Steps, run
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
-from hpctrain.layout.segments import segments
 from hpctrain.parallel.data.averaging import CompressedMean, GroupCollectives
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     BUCKETS_IN_BACKWARD,
@@ -94,7 +91,7 @@ class BackwardAllReduce(PrivateGradientBuffers):
 
         node A  rank 0: a     rank 1: b       each rank sums its slice over the node ...
                    │             │
-        node B  rank 2: a     rank 3: b       ... all-reduces it, by a ring, with the owners of that slice elsewhere,
+        node B  rank 2: a     rank 3: b       ... all-reduces it with the owners of that slice elsewhere,
                                               and sends the mean to the others of its node
 
     Gradient buffers are private, so the ranks of a node send messages too. 16-bit gradients are sent and summed in
@@ -125,12 +122,11 @@ class BackwardAllReduce(PrivateGradientBuffers):
         """Average a buffer over all ranks, in place. In the background."""
         on_node, across = self._channels[channel]
         with host_buffer(self._gradient_buffers[number]) as buffer:
-            slices = [buffer[cut] for cut in self._slices.all_owned(buffer.size, buffer.itemsize)]
-            parts, mine = [segments(its) for its in slices], slices[on_node.rank]
-            yield from reduce_scatter_steps(on_node, parts, Op.SUM)
-            yield from ring_steps(across, mine, Op.SUM)
+            starts, mine = self._slices.starts(buffer.size, buffer.itemsize), buffer[self._slices.of(buffer)]
+            yield from by_size.reduce_scatter_steps(on_node, buffer, starts, Op.SUM)
+            yield from by_size.all_reduce_steps(across, mine, Op.SUM)
             Op.MEAN.finish(mine, self._group.size)
-            yield from all_gather_steps(on_node, parts)
+            yield from by_size.all_gather_steps(on_node, buffer, starts)
 
 
 class CompressedGradients(CompressedMean, PrivateGradientBuffers):

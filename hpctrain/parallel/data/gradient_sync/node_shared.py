@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives import by_size
 from hpctrain.collectives.combine import combine, combine_steps, run_steps
 from hpctrain.collectives.group import Group
 from hpctrain.collectives.node_reduction import domain_sum_steps, sources_to_add
@@ -115,7 +115,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
 
         node A  rank 0: a     rank 1: b       each rank sums its slice over the node ...
                    │             │
-        node B  rank 2: a     rank 3: b       ... and all-reduces it, by a ring, with the owners of that slice elsewhere
+        node B  rank 2: a     rank 3: b       ... and all-reduces it with the owners of that slice elsewhere
 
     A gradient buffer is sent when all ranks of the node have filled it: the network takes longer than memory, and needs
     few cores. For N nodes, each node sends 2 (N-1)/N of the gradients, divided among its ranks.
@@ -154,7 +154,7 @@ class HierarchicalNodeSharedGradients(NodeSharedGradients):
         mine = self._slices.of(buffers[0])
         sources = [buffer[mine] for buffer in buffers]
         with self._node_mean(sources, self._group.size) as total:
-            yield from ring_steps(self._channels[channel], total, Op.SUM)
+            yield from by_size.all_reduce_steps(self._channels[channel], total, Op.SUM)
 
     @contextmanager
     def _node_mean(self, sources: list[np.ndarray], divisor: float) -> Iterator[np.ndarray]:
