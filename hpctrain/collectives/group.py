@@ -141,6 +141,7 @@ class Group:
             is_alone=self.size == self.num_nodes,
         )
         self._receives = defaultdict(deque)
+        self._splits: dict[tuple[str, str], Group] = {}
         self._device_paths = DevicePaths(self.nodes, self.calls, self._allocate_shared, prove, device_path)
         self._on_device = DeviceCollectives(self.nodes, self._device_paths)
         self._offered_messages = OfferedMessages(self.comm, self._device_paths)
@@ -380,6 +381,13 @@ class Group:
             check_colors(self.comm.gather_objects((color, key)))
             return self._part(self.comm.split(int(color), int(key)))
 
+    def cached_split(self, name: str, color: int, key: int = 0) -> Group:
+        """`split`, made once for each `name`, and closed with this group: models share its communicators."""
+        kind = name, self.device_path
+        if kind not in self._splits:
+            self._splits[kind] = self.split(color, key)
+        return self._splits[kind]
+
     def create_group(self, ranks: Sequence[int]) -> Group:
         """The group of these ranks, in this order. Only these ranks call this, and all of them."""
         check_members(ranks, self.rank, self.size)
@@ -457,6 +465,8 @@ class Group:
         self.is_closed = True
         if self._has_own_worker:
             self.worker.close()
+        for part in self._splits.values():
+            part.close()
         self._all_reducer.close()
         self.calls.close()
         self._offered_messages.close()

@@ -72,6 +72,7 @@ SETTINGS: Mapping[str, float] = {
     "parallel.micro_batches": MICRO_BATCHES,
     "parallel.chunks": LAYERS,
     "parallel.cut": ANY,
+    "parallel.shard_group": RANKS,
     "parallel.num_servers": RANKS,
     "parallel.max_staleness": ANY,
     "parallel.sync_every": 2**63 - 1,

@@ -72,6 +72,7 @@ STRATEGY_FACTS: Mapping[str, StrategyFacts] = {
         (
             "gradient_sync",
             "shard",
+            "shard_group",
             "tensor",
             "sequence_parallel",
             "tensor_communication",

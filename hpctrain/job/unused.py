@@ -76,6 +76,10 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
         for key in facts.settings
     },
     "parallel.balance": {"parallel.strategy": having("balance"), "parallel.consistency": ("synchronous",)},
+    "parallel.shard_group": {
+        "parallel.strategy": having("shard"),
+        "parallel.shard": ("optimizer", "gradients", "parameters"),
+    },
     "parallel.chunks": {"parallel.schedule": ("interleaved_1f1b",)},
     "parallel.max_staleness": {"parallel.strategy": having("max_staleness"), "parallel.consistency": ("bounded",)},
     "parallel.compression_ratio": {"parallel.compression": ("top_k", "random_k")},

@@ -14,7 +14,7 @@ import numpy as np
 
 from hpctrain.arrays.library import device_arrays_of, library_of, namespace_of, package_of
 from hpctrain.comm.operation import Op
-from hpctrain.parallel.data.weight_partition import ReplicatedPartition
+from hpctrain.parallel.data.weight_partition import ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
 
 _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay the same
@@ -43,6 +43,8 @@ def gradient_norm(plan: Plan, gradients: Sequence[Any]) -> Number:
     if stays_on_device(plan):
         is_divided = plan.execution_mode.together and not isinstance(plan.partition, ReplicatedPartition)
         total = _sum_of_squares(plan.device_array, gradients)
+        if isinstance(plan.partition, ShardedPartition) and plan.partition.num_groups > 1:
+            total /= plan.partition.num_groups
         for axis in (*["data"] * is_divided, "pipeline", plan.parts_axis):
             plan.axes[axis].all_reduce(total.reshape(1), Op.SUM)
         return total**0.5

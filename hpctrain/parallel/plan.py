@@ -24,6 +24,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts, num_holders
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
+from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
 from hpctrain.parallel.data.weight_partition import WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
@@ -77,6 +78,7 @@ class Plan:
         has_sync_batch_norm: whether layers normalise with the samples of all replicas; in stages they cannot train.
         transport: of the axis "data", for the arrays of the model; None if they go over MPI.
         channel: reserves it for this model.
+        hybrid: the transports of shard groups, if there are several.
         is_on_device: whether the model is on a GPU, or has a transport. Its parameters then keep their memory format,
             and are aligned in their buckets; the padding holds zeros.
         device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
@@ -104,6 +106,7 @@ class Plan:
     channel: ModelChannel | None = None
     is_on_device: bool = False
     device_array: Any = None
+    hybrid: HybridTransport | None = None
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")
@@ -138,7 +141,7 @@ class Plan:
                 "samples than micro-batches"
             )
         if check := SIZE_CHECKS.get(settings.strategy):
-            check(settings, mesh.axes["data"])
+            check(settings, mesh.axes["data"] * mesh.axes["domain"])
         if "tensor" not in settings.order and settings.strategy != "auto":  # "auto" compares both
             _check_nodes(mesh, nodes)
         return mesh
@@ -253,6 +256,7 @@ class Plan:
         like = like_weights(model)
         is_on_device, device_array = _agree_on_devices(world, axes, like, has_gpu=is_on_gpu(model))
         transport = None if like is None else axes["data"].transport(like)
+        hybrid = HybridTransport.of(world, axes["data"], settings, like if transport else None)
         channel = None
         # Other strategies send after backward, and write state by buckets, which must fit on any device.
         if transport and settings.strategy == "all_reduce" and settings.compression == "none":
@@ -273,6 +277,7 @@ class Plan:
             accumulates=accumulate_batches > 1 or stages > 1,
             transport=transport,
             like=like,
+            hybrid=hybrid,
         )
         components = STRATEGIES[settings.strategy](inputs)
         execution_mode = components.execution_mode or Synchronous(world, axes["data"])
@@ -308,6 +313,7 @@ class Plan:
             has_sync_batch_norm=stages == 1 and _has_sync_batch_norm(model),
             transport=transport,
             channel=channel,
+            hybrid=hybrid,
             is_on_device=is_on_device,
             device_array=device_array,
         )
@@ -320,7 +326,7 @@ class Plan:
     def bucket_length(self, slots: Sequence[Slot], itemsize: int) -> int:
         """Number of elements of a bucket. A transport needs shards of equal length, and these are aligned too."""
         if self.transport and self.partition.is_sharded:
-            return padded(slots[-1].stop, itemsize, DEVICE_ALIGNMENT * self.transport.size)
+            return padded(slots[-1].stop, itemsize, DEVICE_ALIGNMENT * (self.hybrid or self.transport).size)
         return slots[-1].stop
 
     def num_holders(self, parameter: str) -> int:
@@ -378,6 +384,8 @@ class Plan:
         self.messages.close()
         if self.channel:
             self.channel.release()
+        if self.hybrid:
+            self.hybrid.release()
         self.close_axes(self.axes, self.world)
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from hpctrain.arrays.library import library_of
 from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, ShardedPartition
+from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices, ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
 
 
@@ -52,6 +52,8 @@ class WholeMatrices:
                 self._teams: Sequence[int] = range(self._group.size)
             case NodeSlices():
                 self._teams = self._group.topology.nodes
+            case NodeShards():
+                self._teams = plan.partition.groups
             case _:
                 self._teams = [0] * self._group.size
         self._computed_by = self._share_out()
@@ -95,7 +97,9 @@ class WholeMatrices:
         names = [name for name in self._shapes if name in own]
         of_rank = [[name for name in names if self._computed_by[name] == rank] for rank in ranks]
         team = [rank for rank in ranks if self._teams[rank] == self._teams[me]]
-        arrived = self._exchange([[own[name] for name in of_rank[rank] if rank in team] for rank in ranks])
+        arrived = self._exchange(
+            [[own[name] for name in of_rank[rank] if self._teams[rank] == self._teams[me]] for rank in ranks]
+        )
         results: list[list[Any]] = [[] for _ in ranks]
         offsets = [0 for _ in ranks]
         for name in of_rank[me]:

@@ -26,6 +26,19 @@ def _in_order(cut: Literal["auto"] | list[int]) -> Literal["auto"] | list[int]:
     return cut
 
 
+def shard_group_size(shard_group: str | int, num_holders: int, per_node: int) -> int:
+    """`Parallel.num_shards` for a value of the setting. A group has at most all ranks."""
+    if isinstance(shard_group, int):
+        return min(shard_group, num_holders)
+    return min(per_node, num_holders) if shard_group == "node" else num_holders
+
+
+def _some_ranks(group: Literal["all", "node"] | int) -> Literal["all", "node"] | int:
+    if isinstance(group, int) and group < 1:
+        raise ValueError("a group has at least 1 rank")
+    return group
+
+
 class Parallel(Section):
     """How ranks share the work. Settings that the strategy does not use are refused."""
 
@@ -120,6 +133,13 @@ class Parallel(Section):
         description="all_reduce: what is distributed over ranks instead of replicated (ZeRO stages 1 to 3): the "
         "optimizer state; also gradients; also weights (parameters)",
     )
+    shard_group: Annotated[
+        Literal["all", "node"] | int, AfterValidator(_some_ranks), Words('"all", "node", or a whole number from 1')
+    ] = Field(
+        "all",
+        description="shard: the ranks that divide one copy; all: all replicas; node, or a number of ranks: hybrid "
+        "sharding, in which each such group has a copy, and only gradients travel between groups",
+    )
     num_servers: int = Field(
         1, ge=1, description="parameter_server: number of servers, each with a part of the weights"
     )
@@ -200,6 +220,10 @@ class Parallel(Section):
         description="compression: errors from before the start of a continued run: add them to its first step "
         "(keep), or drop them (reset)",
     )
+
+    def num_shards(self, num_holders: int, per_node: int) -> int:
+        """The size of a shard group, if so many ranks hold the same weights, `per_node` of them on a node."""
+        return shard_group_size(self.shard_group, num_holders, per_node)
 
     @property
     def degrees(self) -> dict[str, int]:

@@ -7,10 +7,11 @@ from typing import Any
 
 from hpctrain.arrays.library import bits_of, host_buffer
 from hpctrain.collectives.agreement import fingerprint
-from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.calls import NOTHING
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import run
+from hpctrain.parallel.data.shard_exchange import gather_steps
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 
 
@@ -21,7 +22,7 @@ def gather_buckets(
     if transport is None:
         for bucket in buckets:
             with group.traffic.timed(), host_buffer(bits_of(bucket)) as buffer:
-                all_gather(group.comm, [buffer[cut] for cut in shards.all_owned(buffer.size, buffer.itemsize)])
+                run(gather_steps(group.comm, shards, buffer))
         return
     require_same_gather(group, buckets)
     works = [transport.all_gather(bucket, bucket[shards.owned(len(bucket), bucket.itemsize)]) for bucket in buckets]

@@ -46,6 +46,7 @@ from hpctrain.parallel.data.gradient_sync.reduce_scatter import (
     StepReduceScatter,
 )
 from hpctrain.parallel.data.gradient_sync.reproducible import ReproducibleGradients
+from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.route import OverlappedRoute, Route
 from hpctrain.parallel.data.weight_partition import (
     DisjointPartition,
@@ -85,6 +86,7 @@ class StrategyInputs:
         accumulates: whether a rank makes several passes per step.
         transport: of `group`, for the arrays of the model; None if they go over MPI.
         like: an empty array with the library and device of the model; not None if there is a transport.
+        hybrid: the transports of shard groups, if there are several.
     """
 
     group: Group
@@ -99,6 +101,7 @@ class StrategyInputs:
     accumulates: bool = False
     transport: DeviceTransport | None = None
     like: Any = None
+    hybrid: HybridTransport | None = None
 
     @property
     def route(self) -> Route:
@@ -178,35 +181,64 @@ def _sharded(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
     if obstacle := why_not_sharded(inputs.model, inputs.optimizer):
         raise SettingsError(f"parallel.shard={settings.shard}: {obstacle}")
-    shards: DisjointPartition = Shards(group.rank, group.size)
+    shards = _private_shards(inputs)
     if settings.compression != "none":
-        compressed = CompressedShards(group, settings, inputs.seed)
-        return Components(shards, compressed, GatheredWeights(group, shards, inputs.transport))
+        compressed = CompressedShards(group, shards, settings, inputs.seed)
+        return Components(shards, compressed, GatheredWeights(group, shards, _weights_transport(inputs)))
     shares_memory = not _why_not_shared(inputs)
-    if shares_memory and group.num_nodes == 1:
+    nodes_per_group = _nodes_per_group(inputs) if shares_memory else 0
+    if nodes_per_group and group.num_nodes == 1:
         slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
         weights: WeightSync = NodeSharedWeights(group, slices)
         if settings.shard == "optimizer":
             return Components(slices, NodeSharedGradients(group, slices), weights)
         return Components(slices, _sharded_gradients(inputs, slices), weights)
-    if settings.shard == "parameters" and is_torch(inputs.model) and not inputs.in_stages:
-        return _gathered_in_passes(inputs, shards)
-    # Ranks start gradients without comparing, so weights go by the group's transport, on which every call is compared.
-    transport = inputs.transport and group.transport(inputs.like)
-    if settings.shard == "parameters":
-        weights = _weights_for_step(inputs, shards, transport)
-    elif shares_memory:
-        shards = by_node = NodeShards.of(group.rank, group.nodes.topology)
+    if nodes_per_group == 1 or (nodes_per_group and settings.shard != "parameters"):
+        shards = by_node = NodeShards.of(group.rank, group.topology, nodes_per_group)
         weights = NodeGatheredWeights(group, by_node)
+    elif settings.shard != "parameters":
+        weights = GatheredWeights(group, shards, _weights_transport(inputs))
+    elif is_torch(inputs.model) and not inputs.in_stages:
+        return _gathered_in_passes(inputs, shards)
     else:
-        weights = GatheredWeights(group, shards, transport)
+        weights = _weights_for_step(inputs, shards, _weights_transport(inputs))
     return Components(shards, _sharded_gradients(inputs, shards), weights)
 
 
+def _nodes_per_group(inputs: StrategyInputs) -> int:
+    """Number of nodes in a shard group; 0 if groups are not equally many whole nodes."""
+    group, fewest = inputs.group, inputs.group.nodes.num_leaders
+    if inputs.settings.shard_group == "node":
+        return 1
+    size = inputs.settings.num_shards(group.size, fewest)
+    if size == group.size:
+        return group.num_nodes
+    return size // fewest if fewest * group.num_nodes == group.size and not size % fewest else 0
+
+
+def _private_shards(inputs: StrategyInputs) -> DisjointPartition:
+    """Within nodes first, unless NCCL sees to that, or ranks of larger nodes would own nothing without need."""
+    group, settings, fewest = inputs.group, inputs.settings, inputs.group.nodes.num_leaders
+    if inputs.hybrid:
+        return inputs.hybrid.shards
+    by_nodes = settings.shard_group == "node" or fewest * group.num_nodes == group.size
+    if by_nodes and group.num_nodes > 1 and not inputs.transport and (nodes_per_group := _nodes_per_group(inputs)):
+        return NodeShards.of(group.rank, group.topology, nodes_per_group)
+    size = settings.num_shards(group.size, fewest)
+    return Shards(group.rank, size) if size == group.size else NodeShards.in_groups(group.rank, group.topology, size)
+
+
+def _weights_transport(inputs: StrategyInputs) -> DeviceTransport | None:
+    """Ranks start gradients without comparing, so weights go by the group's own, on which every call is compared."""
+    return inputs.transport and (inputs.hybrid or inputs).group.transport(inputs.like)
+
+
 def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> GradientSync:
-    group, transport = inputs.group, inputs.transport
+    group, transport = inputs.group, inputs.hybrid or inputs.transport
     if inputs.settings.shard == "optimizer":
-        return DeviceReduceScatter(group, shards, transport) if transport else ReduceScatterGradients(group, shards)
+        if inputs.transport:
+            return DeviceReduceScatter(group, shards, inputs.transport, inputs.hybrid)
+        return ReduceScatterGradients(group, shards)
     if inputs.in_stages:
         return DeviceStepReduceScatter(group, shards, transport) if transport else StepReduceScatter(group, shards)
     return DeviceBackwardReduceScatter(group, shards, transport) if transport else BackwardReduceScatter(group, shards)
@@ -215,9 +247,9 @@ def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> Gra
 def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Components:
     from hpctrain.parallel.data.weight_sync.torch_fully_sharded import TorchWeightsOnDemand
 
-    group, transport = inputs.group, inputs.transport
+    group, transport = inputs.group, (inputs.hybrid or inputs).transport
     gradients = (
-        DeviceReduceScatterBetweenGathers(group, shards, transport)
+        DeviceReduceScatterBetweenGathers(group, shards, inputs.hybrid or transport)
         if transport
         else ReduceScatterBetweenGathers(group, shards)
     )
@@ -317,6 +349,14 @@ def _through_host(inputs: StrategyInputs, why: str, setting: str) -> tuple[str, 
     return (note,) if is_on_gpu(inputs.model) else ()
 
 
+def _check_shard_groups(settings: Parallel, size: int) -> None:
+    if size % settings.num_shards(size, 1):
+        raise SettingsError(
+            f"parallel.shard_group={settings.shard_group} does not divide the {size} ranks that hold the same weights: "
+            f"use a divisor of {size}, node or all"
+        )
+
+
 def _check_servers(settings: Parallel, size: int) -> None:
     from hpctrain.parallel.data.parameter_server.shards import Servers
 
@@ -392,5 +432,8 @@ STRATEGIES: Mapping[str, Callable[[StrategyInputs], Components]] = {
     "diloco": _diloco,
 }
 
-SIZE_CHECKS: Mapping[str, Callable[[Parallel, int], None]] = {"parameter_server": _check_servers}
+SIZE_CHECKS: Mapping[str, Callable[[Parallel, int], None]] = {
+    "all_reduce": _check_shard_groups,
+    "parameter_server": _check_servers,
+}
 """Checks for strategies that need a certain number of ranks."""

@@ -8,12 +8,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Protocol
+from functools import cached_property, partial
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from hpctrain.layout.blocks import BlockStarts, aligned_blocks, block_start, blocks
+from hpctrain.layout.blocks import BlockStarts, aligned_blocks, block, block_start, blocks
 from hpctrain.layout.topology import Topology
 
 # Slices begin at multiples of the smallest page size, whatever that of this machine is: a bucket of 4 MiB has only
@@ -40,8 +40,34 @@ class WeightPartition(Protocol):
         """The part of a bucket of `length` elements of `itemsize` bytes that this rank updates; it may be empty."""
 
 
+class ShardPeers(NamedTuple):
+    """Ranks that exchange parts of a bucket, and the place of this one among them."""
+
+    ranks: Sequence[int]
+    place: int
+
+
+class ShardLevel(NamedTuple):
+    """`peers` divide a `part` of a bucket, into blocks that are counted from its start."""
+
+    peers: ShardPeers
+    part: slice
+    starts: BlockStarts
+
+
 class DisjointPartition(WeightPartition, Protocol):
-    """A partition in which each part has exactly one owner among these ranks."""
+    """A partition in which each part has exactly one owner in each shard group; usually all ranks are one group."""
+
+    @property
+    def num_groups(self) -> int:
+        """Number of shard groups."""
+
+    @property
+    def replicas(self) -> ShardPeers | None:
+        """The owners of this rank's part, if there are several."""
+
+    def levels(self, length: int, itemsize: int) -> list[ShardLevel]:
+        """How a bucket is divided, and this rank's block again, down to the part that it owns."""
 
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The part of each of these ranks, in rank order."""
@@ -110,6 +136,8 @@ class NodeSlices:
     is_whole = False  # also if a small model fits into one block
     has_all_state = True  # in shared memory of the node
     is_sharded = False
+    num_groups = 1  # of the ranks of one node
+    replicas = None
 
     def owned(self, length: int, itemsize: int) -> slice:
         """This rank's slice."""
@@ -119,6 +147,11 @@ class NodeSlices:
     def starts(self, length: int, itemsize: int) -> BlockStarts:
         """Of the slices, by local rank."""
         return partial(block_start, length, self.num_owners, grain=_grain(itemsize))
+
+    def levels(self, length: int, itemsize: int) -> list[ShardLevel]:
+        """One, of the ranks of the node."""
+        peers = ShardPeers(range(self.local_size), self.local_rank)
+        return [ShardLevel(peers, slice(0, length), self.starts(length, itemsize))]
 
     def of(self, bucket: np.ndarray) -> slice:
         """This rank's slice of a bucket, a 1-D array."""
@@ -145,9 +178,24 @@ class ShardedPartition(ABC):
     has_all_state = False
     is_sharded = True
 
+    @property
+    def num_groups(self) -> int:
+        """Number of shard groups."""
+        return 1
+
+    @property
+    def replicas(self) -> ShardPeers | None:
+        """The owners of this rank's part, if there are several."""
+        return None
+
     def owned(self, length: int, itemsize: int) -> slice:
         """This rank's block."""
-        return self.all_owned(length, itemsize)[self.rank]
+        peers, part, starts = self.levels(length, itemsize)[-1]
+        return slice(part.start + starts(peers.place), part.start + starts(peers.place + 1))
+
+    @abstractmethod
+    def levels(self, length: int, itemsize: int) -> list[ShardLevel]:
+        """See `DisjointPartition`."""
 
     @abstractmethod
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
@@ -164,6 +212,11 @@ class Shards(ShardedPartition):
 
     size: int
 
+    def levels(self, length: int, itemsize: int) -> list[ShardLevel]:
+        """One, of all ranks."""
+        peers = ShardPeers(range(self.size), self.rank)
+        return [ShardLevel(peers, slice(0, length), partial(block_start, length, self.size))]
+
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The block of each rank."""
         return blocks(length, self.size)
@@ -171,44 +224,89 @@ class Shards(ShardedPartition):
 
 @dataclass(frozen=True)
 class NodeShards(ShardedPartition):
-    """Each slice of `NodeSlices` is divided again, into a block for each node.
+    """Each slice of `NodeSlices` is divided again, into a block for each node of a shard group.
 
         bucket   |  slice 0              |  slice 1              |   on every node
         owners   |  A0   |  B0   |  C0   |  A1   |  B1   |  C1   |   A0: local rank 0 of node A
+                 |  D0   |  E0   |  F0   |  D1   |  E1   |  F1   |   a second group, with hybrid sharding
 
     If the owners of a slice, one on each node, exchange their blocks, every node has the complete slice. If nodes have
     the same number of ranks, each rank owns as much as with `Shards`.
 
     Attributes:
-        places: of each rank, its node and its number there.
-        num_owners: number of ranks on each node that own something, the first ones.
+        members: the ranks of each node.
+        node, slices: of this rank.
+        nodes_per_group: so many consecutive nodes are a shard group.
     """
 
-    places: Sequence[tuple[int, int]]
-    num_owners: int
+    members: Sequence[Sequence[int]]
+    node: int
+    slices: NodeSlices
+    nodes_per_group: int
 
     @classmethod
-    def of(cls, rank: int, topology: Topology) -> NodeShards:
-        """The number of owners on each node is that of the smallest node."""
-        places = [(node, topology.local_rank(other)) for other, node in enumerate(topology.nodes)]
-        return cls(rank, places, topology.smallest_node)
+    def of(cls, rank: int, topology: Topology, nodes_per_group: int = 0) -> NodeShards:
+        """By default all nodes are one group. The number of owners on each node is that of the smallest node."""
+        members: list[list[int]] = [[] for _ in range(topology.num_nodes)]
+        for other, node in enumerate(topology.nodes):
+            members[node].append(other)
+        node = topology.nodes[rank]
+        slices = NodeSlices(members[node].index(rank), len(members[node]), topology.smallest_node)
+        return cls(rank, members, node, slices, nodes_per_group or topology.num_nodes)
+
+    @classmethod
+    def in_groups(cls, rank: int, topology: Topology, size: int) -> NodeShards:
+        """Equal blocks in groups of `size` ranks, which are filled node by node. Each rank counts as a node."""
+        ranks = sorted(range(len(topology.nodes)), key=topology.nodes.__getitem__)
+        return cls(rank, [(other,) for other in ranks], ranks.index(rank), NodeSlices(0, 1, 1), size)
 
     @property
-    def owners(self) -> Sequence[int]:
-        """The ranks that own blocks of this rank's slice, in the order of nodes; only itself, if it owns nothing."""
-        _, mine = self.places[self.rank]
-        owners = [rank for rank, (_, its) in enumerate(self.places) if its == mine < self.num_owners]
-        return sorted(owners, key=lambda rank: self.places[rank][0]) or [self.rank]
+    def num_groups(self) -> int:
+        """Number of shard groups."""
+        return len(self.members) // self.nodes_per_group
+
+    @property
+    def groups(self) -> list[int]:
+        """The number of the shard group of each rank."""
+        return [node // self.nodes_per_group for node, _ in self._places]
+
+    @property
+    def replicas(self) -> ShardPeers | None:
+        """The owners of this rank's part, if there are several."""
+        number, place = divmod(self.node, self.nodes_per_group)
+        ranks = self._slice_owners[place :: self.nodes_per_group]
+        return ShardPeers(ranks, number) if ranks[1:] else None
+
+    def levels(self, length: int, itemsize: int) -> list[ShardLevel]:
+        """The node, and then the owners of this rank's slice in its group."""
+        on_node = ShardPeers(self.members[self.node], self.slices.local_rank)
+        levels = [ShardLevel(on_node, slice(0, length), self.slices.starts(length, itemsize))]
+        size, own = self.nodes_per_group, self.slices.owned(length, itemsize)
+        first = self.node // size * size
+        if ranks := self._slice_owners[first : first + size]:
+            starts = partial(block_start, own.stop - own.start, size)
+            levels.append(ShardLevel(ShardPeers(ranks, self.node - first), own, starts))
+        return levels
 
     def all_owned(self, length: int, itemsize: int) -> list[slice]:
         """The block of each rank."""
-        num_nodes = max(node for node, _ in self.places) + 1
-        slices = aligned_blocks(length, self.num_owners, _grain(itemsize))
-        cuts = [blocks(its.stop - its.start, num_nodes) for its in slices]
+        starts, size = self.slices.starts(length, itemsize), self.nodes_per_group
         return [
-            _shifted(cuts[its][node], slices[its].start) if its < self.num_owners else slice(length, length)
-            for node, its in self.places
+            _shifted(block(starts(local_rank + 1) - starts(local_rank), size, node % size), starts(local_rank))
+            for node, local_rank in self._places
         ]
+
+    @cached_property
+    def _slice_owners(self) -> list[int]:
+        """Of this rank's slice, on each node; none if it owns nothing."""
+        local_rank = self.slices.local_rank
+        return [ranks[local_rank] for ranks in self.members] if local_rank < self.slices.num_owners else []
+
+    @cached_property
+    def _places(self) -> list[tuple[int, int]]:
+        """The node and the local rank of each rank."""
+        places = {rank: (node, local) for node, ranks in enumerate(self.members) for local, rank in enumerate(ranks)}
+        return [places[rank] for rank in range(len(places))]
 
 
 def _grain(itemsize: int) -> int:

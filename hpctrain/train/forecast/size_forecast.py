@@ -66,6 +66,7 @@ def least_memory(
     may_share = facts.shares_memory and parallel.gradient_sync != "replicated"
     sharing = min(holders, ranks_per_node) if may_share else 1
     stage = ("none", "optimizer", "gradients", "parameters").index(parallel.shard)
+    holders = parallel.num_shards(holders, ranks_per_node)
     has_one_optimizer = stage > 0 or (facts.is_exact and not facts.shares_memory)  # on rank 0, or on servers
     trained, num_slots = model.trained / parts, len(build_optimizer(optimizer, []).slots)
     if optimizer.name == "muon":  # matrices have only a momentum

@@ -31,15 +31,15 @@ def test_the_owners_of_a_slice_bring_it_together_on_every_node(length: int, node
     assert sorted(element for cut in cuts for element in range(cut.start, cut.stop)) == list(range(length))
     slices = NodeSlices(0, topology.smallest_node, topology.smallest_node).all_owned(length, 8)
     for rank, shards in enumerate(every):
-        assert rank in shards.owners
+        owners = shards.levels(length, 8)[-1].peers.ranks
         local_rank = topology.local_rank(rank)
         if local_rank >= topology.smallest_node:
-            assert (shards.owners, cuts[rank]) == ([rank], slice(length, length))
+            assert cuts[rank] == slice(length, length)
             continue
-        assert sorted(topology.nodes[owner] for owner in shards.owners) == list(range(topology.num_nodes))
-        found = [element for owner in shards.owners for element in range(cuts[owner].start, cuts[owner].stop)]
+        assert sorted(topology.nodes[owner] for owner in owners) == list(range(topology.num_nodes))
+        found = [element for owner in owners for element in range(cuts[owner].start, cuts[owner].stop)]
         assert sorted(found) == list(range(slices[local_rank].start, slices[local_rank].stop))
-        sizes = [cuts[owner].stop - cuts[owner].start for owner in shards.owners]
+        sizes = [cuts[owner].stop - cuts[owner].start for owner in owners]
         assert max(sizes) - min(sizes) <= 1
 
 

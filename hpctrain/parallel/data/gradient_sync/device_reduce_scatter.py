@@ -20,14 +20,17 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.blocks import block
 from hpctrain.parallel.data.gradient_sync.all_reduce import DeviceAllReduce
-from hpctrain.parallel.data.gradient_sync.reduce_scatter import ShardedGradients, sum_over_ranks
+from hpctrain.parallel.data.gradient_sync.reduce_scatter import ShardedGradients, describe_shards, sum_over_shards
+from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 from hpctrain.parallel.memory import private
 
 _MOST_QUEUED = 2  # temporary buffers: one being sent, and the next one
 
 
-def _reduce_scatter(transport: DeviceTransport, whole: Any, own: Any, *, adds: bool = False) -> Queued[None]:
+def _reduce_scatter(
+    transport: DeviceTransport | HybridTransport, whole: Any, own: Any, *, adds: bool = False
+) -> Queued[None]:
     """Queue the mean of this rank's part of `whole`, which then replaces `own`, or is added to it."""
     arrays = device_arrays_of(whole)
     with arrays.on_gpu_of(whole):
@@ -50,15 +53,18 @@ class DeviceReduceScatter(DeviceAllReduce):
     If the loop reads gradients, they get the whole mean, by an all-reduce.
     """
 
-    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport) -> None:
+    def __init__(
+        self, group: Group, shards: DisjointPartition, transport: DeviceTransport, hybrid: HybridTransport | None
+    ) -> None:
         super().__init__(group, transport)
+        self._scatters = hybrid or transport
         self._shards = shards
         self._stream: Any = None
-        self.description = f"reduce_scatter ({group.size} shards of the optimizer's state)"
+        self.description = f"reduce_scatter ({describe_shards(group, shards)} of the optimizer's state)"
 
     def add_owners(self, number: float) -> float:
-        """The sum over all ranks."""
-        return sum_over_ranks(self._group, number)
+        """The sum over a shard group."""
+        return sum_over_shards(self._group, self._shards, number)
 
     def _average(self, number: int) -> Callable[[], object]:
         whole = self._gradient_buffers[number]
@@ -76,7 +82,7 @@ class DeviceReduceScatter(DeviceAllReduce):
     def _start(self, whole: Any) -> Queued[Any]:
         if self.read_gradients:
             return all_reduce(self._transport, whole, Op.MEAN)
-        return _reduce_scatter(self._transport, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
+        return _reduce_scatter(self._scatters, whole, whole[self._shards.owned(len(whole), whole.itemsize)])
 
 
 class DeviceBackwardReduceScatter(ShardedGradients):
@@ -86,7 +92,7 @@ class DeviceBackwardReduceScatter(ShardedGradients):
     the host runs ahead, and kernels that use it again come after the exchange.
     """
 
-    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport) -> None:
+    def __init__(self, group: Group, shards: DisjointPartition, transport: DeviceTransport | HybridTransport) -> None:
         super().__init__(group, shards)
         self._transport = transport
         self._queued: deque[Queued[None]] = deque()

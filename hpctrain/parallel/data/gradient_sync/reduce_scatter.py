@@ -21,12 +21,12 @@ import numpy as np
 
 from hpctrain.arrays.library import host_buffer, library_of, stream_of
 from hpctrain.collectives.group import Group
-from hpctrain.collectives.reduce_scatter import reduce_scatter, reduce_scatter_steps
 from hpctrain.comm.background import limited_thread_level
 from hpctrain.comm.backoff import Backoff
-from hpctrain.comm.communicator import Steps
+from hpctrain.comm.communicator import Steps, run
 from hpctrain.comm.operation import Op
-from hpctrain.layout.segments import segments
+from hpctrain.formatting import count
+from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.gradient_sync.all_reduce import CompressedGradients
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (
@@ -36,7 +36,8 @@ from hpctrain.parallel.data.gradient_sync.gradient_sync import (
     StatelessGradientSync,
     TemporaryBuffers,
 )
-from hpctrain.parallel.data.weight_partition import DisjointPartition
+from hpctrain.parallel.data.shard_exchange import reduce_steps
+from hpctrain.parallel.data.weight_partition import DisjointPartition, NodeShards
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.trainable import Notes, Places
 
@@ -53,14 +54,14 @@ class ReduceScatterGradients(PrivateGradientBuffers):
     def __init__(self, group: Group, shards: DisjointPartition) -> None:
         super().__init__(group)
         self._shards = shards
-        self.description = f"reduce_scatter ({group.size} shards of the optimizer's state)"
+        self.description = f"reduce_scatter ({describe_shards(group, shards)} of the optimizer's state)"
 
     def finish(self, notes: Notes) -> None:
         """One reduce-scatter for each gradient buffer."""
         self._group.all_reduce(notes, Op.SUM)
         for gradient_buffer in self._gradient_buffers:
             with self._group.traffic.timed(), host_buffer(gradient_buffer) as buffer:
-                reduce_scatter(self._group.comm, self._parts(buffer), Op.MEAN)
+                run(reduce_steps(self._group.comm, self._shards, buffer))
 
     def finish_everywhere(self, notes: Notes) -> None:
         """Followed by an all-gather."""
@@ -68,24 +69,32 @@ class ReduceScatterGradients(PrivateGradientBuffers):
         gather_buckets(self._group, self._shards, self._gradient_buffers)
 
     def add_owners(self, number: float) -> float:
-        """The sum over all ranks."""
-        return sum_over_ranks(self._group, number)
-
-    def _parts(self, buffer: np.ndarray) -> list[np.ndarray]:
-        return [buffer[cut] for cut in self._shards.all_owned(buffer.size, buffer.itemsize)]
+        """The sum over a shard group."""
+        return sum_over_shards(self._group, self._shards, number)
 
 
 class CompressedShards(CompressedGradients):
     """Implements `GradientSync`: every rank gets all compressed means, and uses those for what it owns."""
 
+    def __init__(self, group: Group, shards: DisjointPartition, settings: Parallel, seed: int) -> None:
+        super().__init__(group, settings, seed)
+        self._shards = shards
+
     def add_owners(self, number: float) -> float:
-        """The sum over all ranks."""
-        return sum_over_ranks(self._group, number)
+        """The sum over a shard group."""
+        return sum_over_shards(self._group, self._shards, number)
 
 
-def sum_over_ranks(group: Group, number: float) -> float:
+def sum_over_shards(group: Group, shards: DisjointPartition, number: float) -> float:
     """The same bits on every rank. All ranks."""
-    return float(group.all_reduce(np.array([number]), Op.SUM)[0])
+    return float(group.all_reduce(np.array([number]), Op.SUM)[0]) / shards.num_groups
+
+
+def describe_shards(group: Group, shards: DisjointPartition) -> str:
+    """E.g. "8 shards", or "2 groups with 4 shards"."""
+    if isinstance(shards, NodeShards) and shards.num_groups > 1:
+        return f"{shards.num_groups} groups with {count(shards.nodes_per_group * shards.slices.num_owners, 'shard')}"
+    return f"{group.size} shards"
 
 
 class ShardedGradients(StatelessGradientSync):
@@ -114,7 +123,8 @@ class ShardedGradients(StatelessGradientSync):
         self._next = 0  # the next bucket to be sent
         self._is_new = True  # whether nothing of this step has been summed yet
         when = "once a step" if self.last_for_step else "in backward"
-        self.description = f"reduce_scatter {when} ({group.size} shards of gradients and optimizer state)"
+        parts = describe_shards(group, shards)
+        self.description = f"reduce_scatter {when} ({parts} of gradients and optimizer state)"
 
     @property
     def temporary_buffers(self) -> TemporaryBuffers:
@@ -147,8 +157,8 @@ class ShardedGradients(StatelessGradientSync):
         self._is_new = True
 
     def add_owners(self, number: float) -> float:
-        """The sum over all ranks."""
-        return sum_over_ranks(self._group, number)
+        """The sum over a shard group."""
+        return sum_over_shards(self._group, self._shards, number)
 
     def _num_ready(self) -> int:
         """So many of the first buckets are full on this rank."""
@@ -235,9 +245,7 @@ class BackwardReduceScatter(ShardedGradients):
             library = library_of(gradient_buffer)
             view = library.view(gradient_buffer)
             buffer = library.to_host(gradient_buffer) if view is None else view
-        cuts = self._shards.all_owned(length, own.itemsize)
-        yield from reduce_scatter_steps(self._channel, [segments(buffer[cut]) for cut in cuts], Op.MEAN)
-        mean = buffer[self._shards.owned(length, own.itemsize)]
+        mean = yield from reduce_steps(self._channel, self._shards, buffer)
         with self._on_stream(), host_buffer(own) as kept:
             if self._is_new:
                 kept[...] = mean

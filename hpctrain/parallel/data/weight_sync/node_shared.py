@@ -23,12 +23,13 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import bits_of, host_buffer, on_host
-from hpctrain.collectives.all_gather import all_gather
 from hpctrain.collectives.group import Group
+from hpctrain.comm.communicator import run
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
 from hpctrain.comm.rank_ranges import named
 from hpctrain.comm.shared_memory import map_shared
 from hpctrain.errors import ModelError
+from hpctrain.parallel.data.shard_exchange import gather_steps
 from hpctrain.parallel.data.weight_partition import NodeShards, NodeSlices
 from hpctrain.parallel.data.weight_sync.replicated import OneModel
 from hpctrain.parallel.memory import NodeMemory, host_dtype, wrap_like
@@ -192,7 +193,7 @@ class NodeGatheredWeights(NodeWeights):
     """
 
     def __init__(self, group: Group, shards: NodeShards) -> None:
-        super().__init__(group, NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders))
+        super().__init__(group, shards.slices)
         self._shards = shards
 
     def after_step(self) -> None:
@@ -200,13 +201,8 @@ class NodeGatheredWeights(NodeWeights):
         with self._group.traffic.timed():
             for bucket in self._buckets:
                 with host_buffer(bits_of(bucket.weights)) as buffer:
-                    all_gather(self._group.nodes.across, self._blocks(buffer))
+                    run(gather_steps(self._group.comm, self._shards, buffer, is_shared=True))
             self._group.nodes.barrier()
-
-    def _blocks(self, buffer: np.ndarray) -> list[np.ndarray]:
-        """The blocks of this rank's slice, in the order of `across`."""
-        cuts = self._shards.all_owned(buffer.size, buffer.itemsize)
-        return [buffer[cuts[rank]] for rank in self._shards.owners]
 
 
 def _alike(here: np.ndarray, there: np.ndarray) -> bool:

@@ -7,10 +7,9 @@ from collections.abc import Callable
 import torch
 
 from hpctrain.arrays.library import bits_of
-from hpctrain.collectives.all_gather import all_gather_steps
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
-from hpctrain.layout.segments import segments
+from hpctrain.parallel.data.shard_exchange import gather_steps
 from hpctrain.parallel.data.weight_partition import DisjointPartition
 
 
@@ -45,16 +44,15 @@ class BucketGather:
 
     def start(self, like: torch.Tensor, own: torch.Tensor) -> Gathering:
         """`own` is copied, and rounded to the dtype of the bucket `like`: it may change at once. All ranks."""
-        cuts = self._shards.all_owned(len(like), like.itemsize)
+        owned = self._shards.owned(len(like), like.itemsize)
         with torch.inference_mode(False):  # it may be used and changed outside of this mode
             whole = torch.empty(len(like), dtype=like.dtype, device=like.device if self._transport else "cpu")
-            part = whole[cuts[self._group.rank]].copy_(own)
+            part = whole[owned].copy_(own)
         stream = torch.cuda.current_stream(whole.device) if whole.is_cuda else None
         if self._transport:
             wait = self._transport.all_gather(whole, part).wait
         else:
-            buffer = bits_of(whole).numpy()
-            steps = all_gather_steps(self._channel, [segments(buffer[cut]) for cut in cuts])
+            steps = gather_steps(self._channel, self._shards, bits_of(whole).numpy())
             wait = self._group.run_in_background("gather of weights", steps).wait
 
         def gathered() -> GatheredBucket:
