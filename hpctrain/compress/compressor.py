@@ -62,7 +62,8 @@ class Compressor(ABC):
 
     Attributes:
         reducible: whether payloads can be summed by an all-reduce, so that `average` needs no more bytes per rank with
-            more ranks. All others gather the payloads of all ranks, and each rank adds them in rank order.
+            more ranks. All others gather the payloads of all ranks, and each rank adds them in rank order, unless
+            that `exceeds_dense`.
         last_step: of the last payload, if decoding depends on it. The host cannot read it from a payload on a device,
             so a rank that decodes there without having encoded must set it to that of the sender.
     """
@@ -97,6 +98,11 @@ class Compressor(ABC):
 
         Up to rounding, mean + (the new mean of `owed` over ranks) equals the old mean of `owed`.
         """
+        if self.exceeds_dense(len(owed), owed.itemsize, ranks.size):
+            mean[...] = 0
+            self.add(self.take(owed), mean)
+            yield from ranks.mean(mean)
+            return
         payloads = empty(owed, (ranks.size, self.payload_bytes(len(owed), owed.itemsize)), "uint8")
         payloads[ranks.rank] = self.take(owed)
         yield from ranks.all_gather(list(payloads))
@@ -105,11 +111,17 @@ class Compressor(ABC):
             self.add(payload, mean)
         mean /= ranks.size
 
+    def exceeds_dense(self, length: int, itemsize: int, size: int) -> bool:
+        """Whether the payloads of `size` ranks are more bytes than an all-reduce, which then sums them decoded."""
+        return not self.reducible and size * self.payload_bytes(length, itemsize) > 2 * length * itemsize
+
     def wire_bytes(self, length: int, itemsize: int, size: int) -> int:
         """Total number of bytes that `size` ranks send in one `average`, with rings.
 
         A gathered payload is sent from each rank to all others; a reduced one passes the ring twice.
         """
+        if self.exceeds_dense(length, itemsize, size):
+            return 2 * (size - 1) * length * itemsize
         return self.payload_bytes(length, itemsize) * (size - 1) * (2 if self.reducible else size)
 
     def move_to(self, like: Numbers) -> None:  # noqa: B027 - most have nothing to move

@@ -10,6 +10,8 @@ from math import gcd
 from typing import Any
 from zlib import crc32
 
+import numpy as np
+
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
@@ -360,16 +362,26 @@ class Plan:
         of_nodes = any(self.world.comm.gather_objects(self.gradient_sync.has_node_state))
         return [*self.world.topology.nodes] if of_nodes else []
 
+    def has_errors_of_node_sums(self) -> bool:
+        """Whether some nodes compress `NodeSums`, in the buckets in which single ranks would. All ranks."""
+        sync = self.gradient_sync
+        return bool(self.world.all_reduce(np.array([int(sync.has_node_state and sync.node_sums is not None)]))[0])
+
     def state(self) -> StateArrays:
         """State of the strategy on this rank that later steps depend on, by name, for a checkpoint. Copies nothing."""
         parts = {part: getattr(self, part).state() for part in _WITH_STATE}
         return {f"{part}/{name}": array for part, arrays in parts.items() for name, array in arrays.items()}
 
-    def load_state(self, state: StateArrays) -> None:
-        """Restore a `state` of this rank; raises CheckpointError if it is of another strategy."""
+    def load_state(self, state: StateArrays, *, by_rank: bool = False) -> None:
+        """Restore a `state` of this rank; raises CheckpointError if it is of another strategy.
+
+        `by_rank`: it has the compression errors of single ranks, which `NodeSums` merge; then all ranks must call.
+        """
         for part in _WITH_STATE:
             prefix = f"{part}/"
             found = {name.removeprefix(prefix): array for name, array in state.items() if name.startswith(prefix)}
+            if by_rank and part == "gradient_sync" and self.gradient_sync.node_sums:
+                found = self.gradient_sync.node_sums.merge_errors(found)
             getattr(self, part).load_state(found)
         self.gradient_sync.rescale(self.precision.change_since(state.get("precision/loss_scale")))
 

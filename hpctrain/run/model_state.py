@@ -43,6 +43,7 @@ class ModelState:
             "strategy": self.synchronizer.strategy,
             "cut": plan.parts_checksum(self.synchronizer.trained),
             "nodes": plan.nodes_of_state(),
+            **({"node_sums": True} if plan.has_errors_of_node_sums() else {}),
             **({"channels_last": permuted} if (permuted := self._permuted()) else {}),
         }
 
@@ -106,7 +107,8 @@ class ModelState:
                 f"{layout.get('strategy')}) does not fit {now['world_size']} ranks with {now['strategy']}"
                 + (", each with its part of the model" if now["cut"] else ""),
             )
-        if layout.get("nodes", []) != now["nodes"]:
+        by_rank = "node_sums" in now and not layout.get("nodes")
+        if not by_rank and any(layout.get(key, []) != now.get(key, []) for key in ("nodes", "node_sums")):
             synchronizer.state.load_full_state(common)
             return (
                 "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
@@ -118,7 +120,7 @@ class ModelState:
         plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/")
         synchronizer.state.load_full_state(own if plan.weight_sync.has_replicas else common)
         kept = [name for name in own.arrays if name.startswith("strategy/")]
-        plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept})
+        plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept}, by_rank=by_rank)
         if any("/strategy/weight_sync/" in name for name in common.arrays) and not plan.weight_sync.state():
             return (
                 "the checkpoint is of an older version, which stored the optimizer's state by rank: the run continues "

@@ -179,6 +179,22 @@ def compressor_of(settings: Parallel, seed: int, number: int, like: Any, places:
     return compressor
 
 
+def notes_on_compression(settings: Parallel, like: Any, num_senders: int, senders: str) -> tuple[str, ...]:
+    """A warning if so many `senders`, "ranks" or "nodes", save nothing in a mean of arrays with the dtype of `like`."""
+    length, itemsize = 2**20, max(getattr(like, "itemsize", 4), 4)
+    compressor = build_compressor(
+        settings.compression, dtype=np.dtype(f"f{itemsize}"), ratio=settings.compression_ratio
+    )
+    if not compressor.exceeds_dense(length, itemsize, num_senders):
+        return ()
+    most = 2 * length * itemsize // compressor.payload_bytes(length, itemsize)
+    return (
+        f"parallel.compression={settings.compression} saves no bytes between {num_senders} {senders}, only up to "
+        f"{most}: its payloads cannot be summed, so they are decoded for a dense all-reduce. Use powersgd, random_k, "
+        "bf16 or none",
+    )
+
+
 class CompressionErrors:
     """Compressors with error feedback, for arrays whose numbers and lengths stay the same.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,13 @@ from hpctrain.comm.copy_on_write import reports_written_pages
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
+from hpctrain.parallel.data.averaging import (
+    BackgroundCollectives,
+    CompressedMean,
+    GroupCollectives,
+    PlainMean,
+    notes_on_compression,
+)
 from hpctrain.parallel.data.execution_mode import Asynchronous, ExecutionMode
 from hpctrain.parallel.data.gradient_sync.all_reduce import (
     AllReduceGradients,
@@ -133,8 +140,16 @@ class Components:
 def _all_reduce(inputs: StrategyInputs) -> Components:
     if inputs.micro_batches:
         return _reproducible(inputs)
-    if inputs.settings.shard != "none":
-        return _sharded(inputs)
+    return _with_compression_notes(inputs, _unsharded(inputs) if inputs.settings.shard == "none" else _sharded(inputs))
+
+
+def _with_compression_notes(inputs: StrategyInputs, components: Components) -> Components:
+    group = inputs.group
+    senders = (group.num_nodes, "nodes") if components.gradient_sync.has_node_state else (group.size, "ranks")
+    return replace(components, notes=components.notes + notes_on_compression(inputs.settings, inputs.like, *senders))
+
+
+def _unsharded(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
     compresses = settings.compression != "none"
     is_private = settings.gradient_sync == "auto" and (inputs.transport or is_on_gpu(inputs.model))
@@ -302,7 +317,6 @@ def _diloco(inputs: StrategyInputs) -> Components:
 
 
 def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -> Components:
-    from hpctrain.parallel.data.averaging import BackgroundCollectives, CompressedMean, GroupCollectives, PlainMean
     from hpctrain.parallel.data.weight_sync.local_steps import ElasticSteps, LocalSteps, OverlappedSteps
     from hpctrain.parallel.data.weight_sync.sync_schedule import SyncSchedule
 
@@ -313,7 +327,8 @@ def _local_steps(inputs: StrategyInputs, make_anchor: Callable[[Any], Anchor]) -
     schedule = SyncSchedule(settings.sync_every, settings.sync_growth, settings.fragments)
     kind = ElasticSteps if settings.elasticity else partial(OverlappedSteps, route=route) if route else LocalSteps
     gradients = OwnGradients(group, f"{settings.strategy} (averages every {settings.sync_every} steps)")
-    return Components(ReplicatedPartition(), gradients, kind(group, schedule, mean, make_anchor))
+    weights = kind(group, schedule, mean, make_anchor)
+    return _with_compression_notes(inputs, Components(ReplicatedPartition(), gradients, weights))
 
 
 def _parameter_server(inputs: StrategyInputs) -> Components:

@@ -1,6 +1,7 @@
 """Central aggregation: every rank sends its gradients to rank 0, which sums them in rank order.
 
 This is the historical baseline: rank 0 receives (p-1) n bytes per step, so the time grows with the number of ranks.
+On N > 1 nodes each sums its gradients first, and rank 0 receives (N-1) n bytes.
 """
 
 from __future__ import annotations
@@ -15,25 +16,32 @@ from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.averaging import CompressionErrors
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
+from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Notes
 
 
 class CentralGradients(PrivateGradientBuffers):
-    """Implements `GradientSync`: after `finish`, rank 0 has the mean gradients; the others still have their own."""
+    """Implements `GradientSync`: after `finish`, rank 0 has the mean gradients."""
 
     description = "central (rank 0 updates)"
 
     def __init__(self, group: Group, route: Route) -> None:
         super().__init__(group)
         self._route = route
+        self.node_sums = NodeSums.of(group)
+        self._senders = self.node_sums.senders if self.node_sums else range(group.size)
 
     def finish(self, notes: Notes) -> None:
         """Gather at rank 0, and add in rank order."""
         self._group.all_reduce(notes, Op.SUM)
         for number, gradient_buffer in enumerate(self._gradient_buffers):
-            with self._group.traffic.timed(), self._route.buffer(gradient_buffer, self._places[number]) as buffer:
-                self._add_at_root(number, buffer)
+            with self._route.buffer(gradient_buffer, self._places[number]) as buffer:
+                if self.node_sums:
+                    self.node_sums.average(buffer)
+                if self._group.rank in self._senders:
+                    with self._group.traffic.timed():
+                        self._add_at_root(number, buffer)
 
     def _add_at_root(self, number: int, buffer: Any) -> None:
         comm = self._group.comm
@@ -41,10 +49,10 @@ class CentralGradients(PrivateGradientBuffers):
             wait_for(self._route.exchange(sends=[(buffer, 0)]))
             return
         incoming = empty(buffer, len(buffer))
-        for other in range(1, comm.size):
+        for other in self._senders[1:]:
             wait_for(self._route.exchange(receives=[(incoming, other)]))
             buffer += incoming
-        Op.MEAN.finish(buffer, comm.size)
+        Op.MEAN.finish(buffer, len(self._senders))
 
     def finish_everywhere(self, notes: Notes) -> None:
         """Also broadcast the means, because the training loop may read them on any rank."""
@@ -63,6 +71,7 @@ class CompressedCentralGradients(CompressionErrors, CentralGradients):
     def __init__(self, group: Group, route: Route, settings: Parallel, seed: int) -> None:
         CompressionErrors.__init__(self, settings, seed)
         CentralGradients.__init__(self, group, route)
+        self.has_node_state = self.node_sums is not None
         self.description = f"central (rank 0 updates, {settings.compression})"
 
     def _add_at_root(self, number: int, buffer: Any) -> None:
@@ -74,7 +83,7 @@ class CompressedCentralGradients(CompressionErrors, CentralGradients):
             return
         buffer[...] = 0
         feedback.compressor.add(payload, buffer)
-        for other in range(1, comm.size):
+        for other in self._senders[1:]:
             wait_for(self._route.exchange(receives=[(payload, other)]))
             feedback.compressor.add(payload, buffer)
-        Op.MEAN.finish(buffer, comm.size)
+        Op.MEAN.finish(buffer, len(self._senders))

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
+from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.state import StateArrays
@@ -49,6 +50,7 @@ class GradientSync(Protocol):
         is_reproducible: whether the sum is bitwise identical for any number of ranks. Then nothing else in the model
             may depend on which rank has which sample.
         has_node_state: whether `state` belongs to the node, and so only fits ranks that are placed in the same way.
+        node_sums: if a node sums private gradients before it sends them.
         read_gradients: whether each pass ends with `finish_everywhere`; set before buffers are allocated.
     """
 
@@ -56,6 +58,7 @@ class GradientSync(Protocol):
     fewest_buckets: int
     is_reproducible: bool
     has_node_state: bool
+    node_sums: NodeSums | None
     read_gradients: bool
 
     @property
@@ -136,6 +139,7 @@ class StatelessGradientSync:
     fewest_buckets = 1
     is_reproducible = False
     has_node_state = False
+    node_sums: NodeSums | None = None
     read_gradients = False
 
     def __init__(self, group: Group) -> None:

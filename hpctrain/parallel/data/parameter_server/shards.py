@@ -23,6 +23,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.blocks import blocks, merged
+from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.trainable import Bucket, Places
 
@@ -147,16 +148,39 @@ class Servers:
         return f"{len(self.ranks)} {kind}server{'s' * (len(self.ranks) != 1)}"
 
 
-def gather_parts(group: Group, route: Route, servers: Servers, bucket: int, array: Any, places: Places = ()) -> None:
-    """Copy the part of each server into `array` on all ranks. All ranks."""
-    with group.traffic.timed(), route.buffer(array, places) as buffer:
+def gather_parts(
+    group: Group,
+    route: Route,
+    servers: Servers,
+    bucket: int,
+    array: Any,
+    places: Places = (),
+    nodes: NodeSums | None = None,
+) -> None:
+    """Copy the part of each server into `array` on all ranks; with `nodes`, it reaches each once. All ranks."""
+    with route.buffer(array, places) as buffer:
         parts = dict(zip(servers.ranks, servers.parts(bucket, len(buffer)), strict=True))
-        pieces = [parts.get(rank, []) for rank in range(group.size)]
-        values = [joined(buffer, its) for its in pieces]
-        route.all_gather(values)
-        for rank, its in enumerate(pieces):
-            if rank != group.rank:
-                scatter(values[rank], buffer, its)
+        if nodes is None or route.transport:  # NCCL knows the nodes
+            with group.traffic.timed():
+                _all_gather(route, buffer, [parts.get(rank, []) for rank in range(group.size)])
+            return
+        of_nodes: list[list[slice]] = [[] for _ in range(group.num_nodes)]
+        for rank, pieces in parts.items():
+            of_nodes[node := group.topology.nodes[rank]] += pieces
+            if node == group.node and (local_rank := group.topology.local_rank(rank)):
+                scatter(nodes.node.broadcast(joined(buffer, pieces), local_rank), buffer, pieces)
+        if group.local_rank == 0:
+            with group.traffic.timed():
+                _all_gather(Route(nodes.across.comm), buffer, of_nodes)
+        nodes.node.broadcast(buffer)
+
+
+def _all_gather(route: Route, buffer: Any, of_ranks: Sequence[Pieces]) -> None:
+    values = [joined(buffer, pieces) for pieces in of_ranks]
+    route.all_gather(values)
+    for rank, pieces in enumerate(of_ranks):
+        if rank != route.comm.rank:
+            scatter(values[rank], buffer, pieces)
 
 
 @dataclass(eq=False)

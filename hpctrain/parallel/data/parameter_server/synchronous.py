@@ -6,7 +6,7 @@
 
 This is the same step as with an all-reduce, up to rounding: a server sums gradients in rank order. For W workers, S
 servers and n bytes of gradients, each server receives W n / S per step, less its own part if it is also a worker. Then
-all ranks gather the parts, by a ring.
+all ranks gather the parts. On several nodes, each sums its gradients first and gets the weights once: W counts nodes.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.comm.solo import CompletedRequest
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
+from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.data.parameter_server.shard_optimizer import shard_optimizer
 from hpctrain.parallel.data.parameter_server.shards import (
     Servers,
@@ -49,6 +50,9 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         PrivateGradientBuffers.__init__(self, group)
         self._route = route
         self._servers = servers
+        self.node_sums = NodeSums.of(group, len(servers.workers))
+        self.has_node_state = self.node_sums is not None and settings.compression != "none"
+        self._senders: Sequence[int] = self.node_sums.senders if self.node_sums else servers.workers
         self.description = f"parameter_server (synchronous, {servers.words})"
 
     def finish(self, notes: Notes) -> None:
@@ -57,8 +61,11 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
             notes[:-NUM_AGREEMENT_NOTES] = 0
         self._group.all_reduce(notes, Op.SUM)
         for number, (gradient_buffer, places) in enumerate(zip(self._gradient_buffers, self._places, strict=True)):
-            with self._group.traffic.timed(), self._route.buffer(gradient_buffer) as buffer:
-                self._average(number, buffer, places)
+            with self._route.buffer(gradient_buffer) as buffer:
+                if self.node_sums:
+                    self.node_sums.average(buffer)
+                with self._group.traffic.timed():
+                    self._average(number, buffer, places)
 
     def _average(self, number: int, buffer: Any, places: Places) -> None:
         """Send the part of each other server; if this rank is a server, add the received parts in rank order."""
@@ -67,12 +74,12 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         outgoing: dict[int, Any] = {}
         departures: list[Request] = []
         for index, (server, pieces) in enumerate(zip(servers.ranks, parts, strict=True)):
-            if pieces and rank in servers.workers:
+            if pieces and rank in self._senders:
                 outgoing[server] = self.pack(number, index, joined(buffer, pieces), pieces, places)
                 if server != rank and not self._route.transport:
                     departures += self._route.exchange([(outgoing[server], server)])
         sends = [(payload, server) for server, payload in outgoing.items()]
-        if self._route.transport and self._settings.compression != "none" and self._settings.dedicated_servers:
+        if self._route.transport and self._settings.compression != "none" and len(self._senders) < self._group.size:
             self.last_step = int(self._group.broadcast(np.array([self.last_step]), servers.workers[0])[0])
         if rank in servers.ranks and (pieces := parts[servers.ranks.index(rank)]):
             total = zeros(buffer, num_elements(pieces))
@@ -85,7 +92,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
             )
             for payload in arriving:
                 reader.add(payload, total)
-            total /= len(servers.workers)
+            total /= len(self._senders)
             scatter(total, buffer, pieces)
         elif self._route.transport:
             departures = self._route.exchange(sends)
@@ -96,8 +103,8 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
 
         In each round the same workers send to all servers, so no two ranks wait for each other.
         """
-        for first in range(0, len(self._servers.workers), len(spare)):
-            senders = self._servers.workers[first : first + len(spare)]
+        for first in range(0, len(self._senders), len(spare)):
+            senders = self._senders[first : first + len(spare)]
             receives = [*zip(spare, senders, strict=False)]
             wait_for(self._route.exchange(sends if self._group.rank in senders else (), receives))
             yield from spare[: len(senders)]
@@ -107,7 +114,7 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
 
         As many arrive at a time as there are servers: one at a time, all servers would wait for the same worker.
         """
-        comm, workers, num_spare = self._group.comm, self._servers.workers, len(spare)
+        comm, workers, num_spare = self._group.comm, self._senders, len(spare)
 
         def start(place: int) -> Request:
             worker = workers[place]
@@ -124,7 +131,9 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         """All ranks gather the means, because the training loop may read them on any rank."""
         self.finish(notes)
         for number, gradient_buffer in enumerate(self._gradient_buffers):
-            gather_parts(self._group, self._route, self._servers, number, gradient_buffer, self._places[number])
+            gather_parts(
+                self._group, self._route, self._servers, number, gradient_buffer, self._places[number], self.node_sums
+            )
 
     def reduced_gradients(self, gradients: Sequence[Any]) -> Sequence[Any]:
         """The part of this server, in its gradient buffers."""
@@ -151,6 +160,7 @@ class WeightsFromServers(PrivateWeights, OneModel):
         self._route = route
         self._servers = servers
         self._of_job = optimizer
+        self._nodes = NodeSums.of(group)
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Each server creates its optimizer; that of other ranks is empty."""
@@ -169,7 +179,7 @@ class WeightsFromServers(PrivateWeights, OneModel):
         self._optimizer.step(self._optimizer.rates_and_marks().tolist())
         self._shard.copy_weights_to(self._buckets)
         for number, bucket in enumerate(self._buckets):
-            gather_parts(self._group, self._route, self._servers, number, bucket.weights, bucket.places)
+            gather_parts(self._group, self._route, self._servers, number, bucket.weights, bucket.places, self._nodes)
 
     def optimizer_state(self) -> Iterable[Segment]:
         """The state on the servers."""
