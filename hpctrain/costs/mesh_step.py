@@ -130,8 +130,9 @@ class MeshStep:
 
     def memory(self, stage: int) -> Memory:
         """Memory of a rank of that stage during a step: stages need all their weights and gradients until its end."""
-        weights, replicas = self.weight_bytes(stage), self.num_holders
-        together = self._on_nodes.sharing[stage] if self.shares_memory else 1
+        weights, replicas = self.weight_bytes(stage), self._num_shards(stage)
+        on_node = self._on_nodes.sharing[stage]
+        together = on_node if self.shares_memory and not replicas % on_node else 1
         parts = {"none": 0, "optimizer": 1, "gradients": 2, "parameters": 3}[self.strategy.shard]
         copies = together
         if parts > 2 and together < replicas:  # otherwise they are in shared memory of the node
@@ -215,7 +216,7 @@ class MeshStep:
         """
         whole = [sum(its.update for its in self.blocks(stage)) for stage in range(self.num_stages)]
         if self.strategy.shard != "none":
-            return self._crowding * max(whole) / self.num_holders
+            return self._crowding * max(seconds / self._num_shards(stage) for stage, seconds in enumerate(whole))
         parts = self._on_nodes.sharing if self.shares_memory else [1] * self.num_stages
         return self._crowding * max(its / number for its, number in zip(whole, parts, strict=True))
 
@@ -310,6 +311,9 @@ class MeshStep:
                 np.add.at(sent, (places[step.sources], places[step.dests]), step.num_bytes * step.times)
         distances = (nodes - nodes[0]).tolist()
         return {(distances[row], distances[column]): float(sent[row, column]) for row, column in np.argwhere(sent)}
+
+    def _num_shards(self, stage: int) -> int:
+        return self.strategy.num_shards(Allocation(self.num_holders, self._on_nodes.sharing[stage]))
 
     def _traffic(self, stage: int) -> Traffic:
         """Traffic of the replicas of a stage, or of a part of it, at the busiest rank or port."""

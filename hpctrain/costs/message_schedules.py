@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpctrain.layout.partners import hypercube, parent, power_of_two, steps_to_reach, swing
+from hpctrain.layout.partners import circulant, hypercube, parent, power_of_two, prefers_ring, steps_to_reach, swing
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,48 @@ def ring(size: int, num_bytes: float) -> Schedule:
     """`all_reduce/ring.py`."""
     if size > 1:
         yield shift(size, 1, num_bytes / size, 2 * (size - 1))
+
+
+def by_size_pass(
+    size: int, peers: int, stride: int, num_bytes: float, *, gathers: bool, num_buckets: float = 1.0
+) -> Schedule:
+    """The reduce-scatter or all-gather of `collectives/by_size.py`, among each `peers` ranks that are `stride` apart.
+
+    Each of `num_buckets` chooses by its own size; they travel side by side, so their steps count once.
+    """
+    ranks = np.arange(size)
+    places = ranks // stride % peers
+    if prefers_ring(peers, num_bytes / num_buckets):
+        steps = [(1, 1, peers - 1)] * (peers > 1)
+    elif gathers:
+        steps = [(-distance, number, 1) for distance, number in reversed(circulant(peers))]
+    else:
+        steps = [(distance, number, 1) for distance, number in circulant(peers)]
+    for distance, number, times in steps:
+        yield Step.of(ranks, ranks + ((places + distance) % peers - places) * stride, num_bytes * number / peers, times)
+
+
+def sharded(
+    size: int,
+    num_bytes: float,
+    ranks_per_node: int,
+    group_size: int,
+    num_gathers: int,
+    num_buckets: float = 1.0,
+    *,
+    is_shared: bool = False,
+) -> Schedule:
+    """`parallel/data/shard_exchange.py`: gradients are reduced, and weights gathered `num_gathers` times.
+
+    `is_shared`: a node has one copy of the weights, and gathers nothing within.
+    """
+    near = 1 if group_size % ranks_per_node else ranks_per_node
+    levels = (near, 1, num_bytes), (group_size // near, near, num_bytes / near)
+    replicas = size // group_size, group_size, num_bytes / group_size
+    for level in (*levels, replicas):
+        yield from by_size_pass(size, *level, gathers=False, num_buckets=num_buckets)
+    for level in (replicas, *levels[is_shared:][::-1] * num_gathers):
+        yield from by_size_pass(size, *level, gathers=True, num_buckets=num_buckets)
 
 
 def pairwise(size: int, num_bytes: float) -> Schedule:
@@ -118,19 +160,21 @@ def binomial(size: int, num_bytes: float) -> Schedule:
         yield Step.of(parents[is_reached], places[is_reached], num_bytes)
 
 
-def hierarchical(size: int, num_bytes: float, ranks_per_node: int, *, gathered: bool = False) -> Schedule:
-    """`all_reduce/hierarchical.py`: through the memory of each node, then a ring of nodes for each slice.
+def hierarchical(
+    size: int, num_bytes: float, ranks_per_node: int, *, gathered: bool = False, num_buckets: float = 1.0
+) -> Schedule:
+    """`all_reduce/hierarchical.py`: through the memory of each node, then `by_size_pass` of nodes for each slice.
 
-    The way through memory is that of `costs.collectives.shared_path`. `gathered`: the ring is an all-gather of the
+    The way through memory is that of `costs.collectives.shared_path`. `gathered`: there is only an all-gather of the
     slices of all nodes.
     """
     ranks = np.arange(size)
     for doubling in range(steps_to_reach(ranks_per_node)):
         yield Step.of(ranks, ranks, num_bytes if doubling == 0 else 0.0)
     num_nodes = size // ranks_per_node
-    if num_nodes > 1:
-        part, passes = (num_bytes, 1) if gathered else (num_bytes / num_nodes, 2)
-        yield Step.of(ranks, (ranks + ranks_per_node) % size, part / ranks_per_node, passes * (num_nodes - 1))
+    part = num_bytes * (num_nodes if gathered else 1) / ranks_per_node
+    for gathers in (True,) if gathered else (False, True):
+        yield from by_size_pass(size, num_nodes, ranks_per_node, part, gathers=gathers, num_buckets=num_buckets)
 
 
 BY_MESSAGES: Mapping[str, Callable[[int, float], Schedule]] = {
@@ -144,16 +188,18 @@ BY_MESSAGES: Mapping[str, Callable[[int, float], Schedule]] = {
 """All-reduces that do not depend on the placement of ranks, by the names of `collectives.all_reduce.ALGORITHMS`."""
 
 
-def all_reduce(algorithm: str, size: int, num_bytes: float, ranks_per_node: int) -> Schedule:
+def all_reduce(algorithm: str, size: int, num_bytes: float, ranks_per_node: int, num_buckets: float = 1.0) -> Schedule:
     """The schedule of an all-reduce: one of `BY_MESSAGES`, "hierarchical", "gathered" or "gathered_by_nodes".
 
-    "gathered" is a ring all-gather of payloads of `num_bytes`, for compressors whose payloads cannot be summed; with
+    "gathered" is an all-gather of payloads of `num_bytes`, for compressors whose payloads cannot be summed; with
     "gathered_by_nodes" each node has one payload.
     """
     if algorithm in ("hierarchical", "gathered_by_nodes"):
-        return hierarchical(size, num_bytes, ranks_per_node, gathered=algorithm != "hierarchical")
+        return hierarchical(
+            size, num_bytes, ranks_per_node, gathered=algorithm != "hierarchical", num_buckets=num_buckets
+        )
     if algorithm == "gathered":
-        return ring_pass(size, size * num_bytes)
+        return by_size_pass(size, size, 1, size * num_bytes, gathers=True, num_buckets=num_buckets)
     return BY_MESSAGES[algorithm](size, num_bytes)
 
 

@@ -9,14 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from functools import wraps
+from math import gcd
 from typing import Any, cast
 
 from hpctrain.costs.collectives import MODELS
 from hpctrain.costs.gossip_rounds import degree, gossip_round
-from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, hierarchical, ring_pass
+from hpctrain.costs.message_schedules import BY_MESSAGES, all_reduce, by_size_pass, hierarchical, ring_pass, sharded
 from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, one_by_one, traffic_of
 from hpctrain.deprecated import renamed_arguments, warn
 from hpctrain.errors import SettingsError
+from hpctrain.job.sections.parallel import shard_group_size
+from hpctrain.job.settings import Comm
 from hpctrain.layout.blocks import blocks
 from hpctrain.layout.summation_tree import subtrees
 
@@ -57,6 +60,7 @@ class Strategy:
         overlaps: whether communication overlaps with computing.
         micro_batches: all_reduce: gradients of this number are added in one fixed order; 0: in any order.
         on_gpus: whether ranks compute on GPUs, and so share no memory.
+        shard_group: with `shard`: "all", "node" or a number of ranks.
     """
 
     name: str
@@ -71,6 +75,7 @@ class Strategy:
     overlaps: bool = False
     micro_batches: int = 0
     on_gpus: bool = False
+    shard_group: str | int = "all"
 
     def __post_init__(self) -> None:
         for value, allowed, what in (
@@ -116,6 +121,11 @@ class Strategy:
         """
         return {"local_sgd": 1, "diloco": 2, "gossip": 1}.get(self.name, 0)
 
+    def num_shards(self, allocation: Allocation) -> int:
+        """The size of a shard group; in a world that it does not divide, their greatest common divisor."""
+        size = allocation.world_size
+        return gcd(size, shard_group_size(self.shard_group, size, allocation.local_size))
+
     def ranks_waited_for(self, world_size: int) -> int:
         """Number of ranks, including itself, for which a rank waits."""
         if self.is_free:
@@ -140,6 +150,7 @@ class Strategy:
 
 AVERAGE_NOW_AND_THEN = ("local_sgd", "diloco")
 """Strategies in which ranks communicate only every `sync_every` steps."""
+_BUCKET_BYTES = Comm().bucket_bytes
 _FREE = ("asynchronous", "bounded")
 _PASSES = {"optimizer": 2, "gradients": 2, "parameters": 3}
 """Number of half rings: gradients, weights, and weights once more for the backward pass (Rajbhandari et al. 2020,
@@ -151,12 +162,26 @@ def _all_reduce(strategy: Strategy, allocation: Allocation, model_bytes: float) 
     num_bytes = strategy.sent_share * model_bytes
     if strategy.micro_batches:
         return _in_fixed_order(strategy.micro_batches, allocation, num_bytes)
-    if strategy.shard != "none" and (allocation.num_nodes > 1 or strategy.on_gpus):
-        passes = _PASSES[strategy.shard] - strategy.gathers_once
-        return traffic_of(ring_pass(allocation.world_size, num_bytes), allocation) * passes
-    if strategy.algorithm == "naive":
+    size, algorithm, num_buckets = allocation.world_size, strategy.algorithm, max(1.0, model_bytes / _BUCKET_BYTES)
+    if strategy.shard != "none" and (
+        allocation.num_nodes > 1 or strategy.on_gpus or strategy.num_shards(allocation) < size
+    ):
+        return _sharded(strategy, allocation, num_bytes, num_buckets)
+    if algorithm == "naive":
         return one_by_one(allocation, num_bytes) * 2
-    schedule = all_reduce(strategy.algorithm, allocation.world_size, num_bytes, allocation.local_size)
+    num_payloads = {"gathered": size, "gathered_by_nodes": allocation.num_nodes}.get(algorithm, 0)
+    if num_payloads * strategy.sent_share > 2:  # see `Compressor.exceeds_dense`
+        algorithm, num_bytes = "ring" if algorithm == "gathered" else "hierarchical", model_bytes
+    return traffic_of(all_reduce(algorithm, size, num_bytes, allocation.local_size, num_buckets), allocation)
+
+
+def _sharded(strategy: Strategy, allocation: Allocation, num_bytes: float, num_buckets: float) -> Traffic:
+    size, near, group_size = allocation.world_size, allocation.local_size, strategy.num_shards(allocation)
+    passes = _PASSES[strategy.shard] - strategy.gathers_once
+    if strategy.on_gpus and group_size == size:
+        return traffic_of(ring_pass(size, num_bytes), allocation) * passes
+    is_shared = not strategy.on_gpus and (strategy.shard != "parameters" or group_size == near)
+    schedule = sharded(size, num_bytes, near, group_size, passes - 1, num_buckets, is_shared=is_shared)
     return traffic_of(schedule, allocation)
 
 
@@ -165,18 +190,26 @@ def _in_fixed_order(micro_batches: int, allocation: Allocation, num_bytes: float
     cuts = blocks(micro_batches, min(micro_batches, allocation.world_size))  # further ranks have none
     num_sums = max(len(subtrees(cut, micro_batches)) for cut in cuts)
     slices = all_to_all(allocation, num_sums * num_bytes / allocation.world_size)
-    return slices + traffic_of(ring_pass(allocation.world_size, num_bytes), allocation)
+    size = allocation.world_size
+    return slices + traffic_of(by_size_pass(size, size, 1, num_bytes, gathers=True), allocation)
+
+
+def _within_nodes(allocation: Allocation, num_bytes: float) -> Traffic:
+    """A sum or a broadcast through the memory of each node."""
+    size = allocation.local_size
+    return traffic_of(hierarchical(size, num_bytes, size), Allocation(size, size))
 
 
 def _central(strategy: Strategy, allocation: Allocation, model_bytes: float) -> Traffic:
     """Rank 0 receives one message after the other, and broadcasts: between nodes, then through shared memory."""
-    gathered = one_by_one(allocation, strategy.sent_share * model_bytes)
+    sums_nodes = allocation.num_nodes > 1
+    senders = Allocation(allocation.num_nodes, 1) if sums_nodes else allocation
+    gathered = one_by_one(senders, strategy.sent_share * model_bytes)
     ways = (
         MODELS[name].slowest(allocation.num_nodes, model_bytes) for name in ("broadcast_binomial", "broadcast_chain")
     )
     cheapest = min(ways, key=lambda way: way.bytes_carried)
-    inside = Allocation(allocation.local_size, allocation.local_size)
-    through_memory = traffic_of(hierarchical(inside.world_size, model_bytes, inside.local_size), inside)
+    through_memory = _within_nodes(allocation, model_bytes) * (1 + sums_nodes)
     return gathered + Traffic(between=Load.of(cheapest)) + through_memory
 
 
@@ -184,9 +217,13 @@ def _parameter_server(strategy: Strategy, allocation: Allocation, model_bytes: f
     """Every worker sends each server its part and receives it back; the busiest port counts, a server's or a node's
     own.
 
-    Servers are spread over nodes.
+    Servers are spread over nodes. Synchronous ones get one sum from each of several nodes.
     """
     servers, nodes = min(strategy.num_servers, allocation.world_size), allocation.num_nodes
+    if 1 < nodes < allocation.world_size and not strategy.is_free:
+        return (
+            _parameter_server(strategy, Allocation(nodes, 1), model_bytes) + _within_nodes(allocation, model_bytes) * 2
+        )
     moved = (strategy.sent_share + 1) * model_bytes
     near, far = allocation.local_size - 1, allocation.world_size - allocation.local_size
     if nodes == 1:

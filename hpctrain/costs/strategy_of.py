@@ -35,11 +35,13 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
     share, summable = _sent_share(parallel, job.training.dtype)
     shared = gradient_sync.startswith("node_shared")
     during_backward = several_nodes and _has_early_gradients(job) and gradient_sync.startswith(_DURING_BACKWARD)
-    summed, gathered = ("hierarchical", "gathered_by_nodes") if shared else (_algorithm(job), "gathered")
+    by_nodes = shared or (several_nodes and parallel.strategy == "all_reduce" and parallel.gradient_sync == "auto")
+    summed, gathered = "hierarchical" if shared else _algorithm(job), "gathered_by_nodes" if by_nodes else "gathered"
     return Strategy(
         parallel.strategy,
         algorithm=summed if summable else gathered,
         shard=parallel.shard,
+        shard_group=parallel.shard_group,
         gathers_once=parallel.shard == "parameters" and (parallel.pipeline != 1 or job.model.engine != "torch"),
         num_servers=parallel.num_servers,
         consistency=parallel.consistency,
@@ -83,7 +85,7 @@ def planned_strategy(
     found = strategy_of(job, "node_shared" if shares_memory else on_host, several_nodes)
     if on_gpus:
         is_early = parallel.strategy == "all_reduce" and parallel.compression == "none" and _has_early_gradients(job)
-        algorithm = "gathered" if found.algorithm == "gathered" else "ring"
+        algorithm = found.algorithm if found.algorithm.startswith("gathered") else "ring"
         found = replace(
             found, algorithm=algorithm, overlaps=found.overlaps or (is_early and not is_staged), on_gpus=True
         )

@@ -19,11 +19,16 @@ from hpctrain.collectives.all_reduce.swing import swing
 from hpctrain.collectives.all_reduce.tree import tree
 from hpctrain.collectives.all_to_all import all_to_all
 from hpctrain.collectives.broadcast.binomial import binomial
+from hpctrain.collectives.by_size import all_gather_parts_steps
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
 from hpctrain.costs import message_schedules
 from hpctrain.costs.message_schedules import BY_MESSAGES, Schedule, all_reduce
 from hpctrain.layout.partners import power_of_two
+from hpctrain.layout.topology import Topology
+from hpctrain.parallel.data.shard_exchange import gather_steps, reduce_steps
+from hpctrain.parallel.data.weight_partition import NodeShards
 
 SIZES = range(1, 18)
 RUNS = {
@@ -65,6 +70,32 @@ def traced(size: int, algorithm: object, length: int) -> tuple[Sent, int]:
     return sent, max(trace.steps for trace in traces)
 
 
+def between_ranks(sent: Sent) -> Counter[tuple[int, int]]:
+    """Bytes by source and destination: blocks that wrap around a buffer are two messages."""
+    return sum((Counter({(source, dest): num_bytes}) for _, source, dest, num_bytes in sent), Counter())
+
+
+@pytest.mark.parametrize(("per_node", "group_size"), [(4, 20), (5, 10), (4, 4), (4, 2), (1, 20)])
+def test_shards_send_what_their_schedule_says(per_node: int, group_size: int) -> None:
+    size, length = 20, 20 * 1024
+    topology = Topology(tuple(rank // per_node for rank in range(size)))
+
+    def exchange(comm: Communicator, _: np.ndarray) -> None:
+        if group_size % per_node:
+            shards = NodeShards.in_groups(comm.rank, topology, group_size)
+        else:
+            shards = NodeShards.of(comm.rank, topology, group_size // per_node)
+        buffer = np.arange(length, dtype="f4") + comm.rank
+        run_steps(reduce_steps(comm, shards, buffer))
+        run_steps(gather_steps(comm, shards, buffer))
+        np.testing.assert_array_equal(buffer, np.arange(length) + 9.5)
+
+    sent, steps = traced(size, exchange, 0)
+    planned = messages(message_schedules.sharded(size, 4 * length, per_node, group_size, 1))
+    assert between_ranks(planned) == between_ranks(sent)
+    assert planned[-1][0] == steps
+
+
 def test_every_algorithm_by_messages_has_a_test() -> None:
     assert set(RUNS) == set(BY_MESSAGES)
 
@@ -97,7 +128,10 @@ def test_a_broadcast_and_an_all_gather_send_what_their_schedules_say(size: int) 
 
     sent, _ = traced(size, gather, 4 * size)
     assert sorted(messages(message_schedules.ring_pass(size, 4 * size))) == sorted(sent)
-    assert sorted(messages(all_reduce("gathered", size, 4, 1))) == sorted(sent)
+    sent, _ = traced(
+        size, lambda comm, buffer: run_steps(all_gather_parts_steps(comm, np.split(buffer, size))), 4 * size
+    )
+    assert between_ranks(messages(all_reduce("gathered", size, 4, 1))) == between_ranks(sent)
 
     def exchange(comm: Communicator, buffer: np.ndarray) -> None:
         all_to_all(comm, np.split(buffer, comm.size), np.split(buffer.copy(), comm.size))
@@ -107,12 +141,12 @@ def test_a_broadcast_and_an_all_gather_send_what_their_schedules_say(size: int) 
 
 
 def test_hierarchical_goes_through_memory_and_rings_each_slice() -> None:
-    first, second, between = all_reduce("hierarchical", 12, 120.0, 4)
+    first, second, between, back = all_reduce("hierarchical", 12, 120.0, 4)
     for inside in (first, second):
         assert inside.sources.tolist() == inside.dests.tolist() == list(range(12))
     assert (first.num_bytes.sum(), second.num_bytes.sum()) == (12 * 120, 0)
     assert between.dests.tolist() == [4, 5, 6, 7, 8, 9, 10, 11, 0, 1, 2, 3]
-    assert between.times == 4
+    assert between.times == back.times == 2
     assert set(between.num_bytes) == {120 / 4 / 3}
 
 

@@ -71,13 +71,13 @@ def test_sums_in_one_order_travel_as_often_as_a_rank_has_some(ranks: int, num_su
     assert found.between.num_bytes == pytest.approx((num_sums + 1) * (ranks - 1) / ranks * N)
 
 
-def test_central_waits_for_every_message_at_rank_0() -> None:
+def test_central_waits_for_every_node_at_rank_0() -> None:
     found = Strategy("central").traffic(Allocation(8, 2), N)
-    assert found.messages == Load(1, N)
-    assert found.between == Load(6, 6 * N) + Load.of(MODELS["broadcast_binomial"].slowest(4, N))
-    assert found.shared == Load(1, 2 * N)
+    assert found.messages == Load()
+    assert found.between == Load(3, 3 * N) + Load.of(MODELS["broadcast_binomial"].slowest(4, N))
+    assert found.shared == Load(2, 4 * N)
     longer = Strategy("central").traffic(Allocation(8, 2), 100 * N)
-    assert longer.between == Load(6, 600 * N) + Load.of(MODELS["broadcast_chain"].slowest(4, 100 * N))
+    assert longer.between == Load(3, 300 * N) + Load.of(MODELS["broadcast_chain"].slowest(4, 100 * N))
 
 
 def test_servers_share_the_work_until_the_workers_own_ports_are_busiest() -> None:
@@ -88,6 +88,23 @@ def test_servers_share_the_work_until_the_workers_own_ports_are_busiest() -> Non
     assert bytes_at_the_busiest_port(1) == 15 * 2 * N
     assert bytes_at_the_busiest_port(4) == 15 * 2 * N / 4
     assert bytes_at_the_busiest_port(16) == pytest.approx(15 / 16 * 2 * N)
+
+
+@pytest.mark.parametrize("shard", ["none", "gradients"])
+def test_short_slices_take_logarithmic_steps_between_nodes(shard: str) -> None:
+    assert Strategy("all_reduce", shard=shard).traffic(Allocation(128 * 128, 128), 100 * N).between.steps == 14
+
+
+def test_hybrid_shards_only_send_gradients_between_nodes() -> None:
+    hybrid = Strategy("all_reduce", shard="parameters", shard_group="node").traffic(Allocation(32, 4), N)
+    assert hybrid.between == Strategy("all_reduce").traffic(Allocation(32, 4), N).between
+
+
+def test_payloads_never_cost_more_than_dense_gradients() -> None:
+    many = Allocation(200, 1)
+    assert Strategy("all_reduce", "gathered", sent_share=0.02).traffic(many, N) == Strategy("all_reduce").traffic(
+        many, N
+    )
 
 
 def test_local_steps_spread_an_all_reduce() -> None:
