@@ -170,7 +170,8 @@ class Communicator(Protocol):
     def gather_objects(self, value: T, root: int | None = None) -> list[T]:
         """Every rank's `value` in rank order, on every rank: for set-up, not for speed. All ranks.
 
-        With a `root`, only that rank receives them, and the others return an empty list.
+        With a `root`, only that rank receives them, and the others return an empty list. If all ranks but the
+        first pass the same value, the traffic does not grow with their number, and their entries may be one object.
         """
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:

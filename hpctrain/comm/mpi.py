@@ -8,7 +8,6 @@ and one-sided operations are made piece by piece.
 from __future__ import annotations
 
 import faulthandler
-import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -27,6 +26,7 @@ from mpi4py import MPI  # noqa: E402
 
 from hpctrain.comm.backoff import Backoff, idle  # noqa: E402
 from hpctrain.comm.communicator import Buffer, PreparedAllReduce, bytes_of, flush_output  # noqa: E402
+from hpctrain.comm.object_gather import broadcast_bytes, gather_pickled  # noqa: E402
 from hpctrain.comm.operation import Op  # noqa: E402
 from hpctrain.comm.shared_memory import shared_segments  # noqa: E402
 from hpctrain.errors import CommunicationError, EnvironmentProblem, SettingsError  # noqa: E402
@@ -430,29 +430,31 @@ class MpiCommunicator:
         self._comm.Iprobe(awaited)
 
     def gather_objects(self, value: T, root: int | None = None) -> list[T]:
-        """Pickled values, with MPI_(All)Gatherv; with a broadcast from each rank if they are long together."""
-        mine, lengths = pickle.dumps(value, pickle.HIGHEST_PROTOCOL), np.empty(self.size, np.int64)
+        """Pickled values: see `object_gather.py`."""
         _meet(self._comm)
-        lengths[self.rank] = len(mine)
-        self._comm.Allgather(MPI.IN_PLACE, lengths)
+        return gather_pickled(MpiCollectives(self._comm), self._gather_bytes, self.rank, self.size, value, root)
+
+    def _gather_bytes(self, mine: bytes, longest: int, root: int | None) -> Iterator[memoryview]:
+        """MPI_(All)Gatherv; a broadcast from each rank if they are long together."""
+        receives, own = root in (None, self.rank), np.array([len(mine)], np.int64)
+        if root is None or longest * self.size > MOST_BYTES:
+            self._comm.Allgather(own, lengths := np.empty(self.size, np.int64))
+        else:
+            self._comm.Gather(own, lengths := np.empty(self.size if receives else 0, np.int64), root)
         counts = lengths.tolist()
-        receives = root in (None, self.rank)
         if (total := sum(counts)) > MOST_BYTES:
-            values = (self._broadcast_pickled(mine, count, source) for source, count in enumerate(counts))
-            return [received for received in values if receives]
+            for source, count in enumerate(counts):
+                content = broadcast_bytes(self.native, self.rank, mine, count, source)
+                if receives:
+                    yield content
+            return
         joined = memoryview(bytearray(total if receives else 0))
         if root is None:
             self._comm.Allgatherv(mine, [joined, counts, MPI.BYTE])
         else:
             self._comm.Gatherv(mine, [joined, counts, MPI.BYTE] if receives else None, root)
-        if not receives:
-            return []
-        return [pickle.loads(joined[end - count : end]) for count, end in zip(counts, accumulate(counts), strict=True)]
-
-    def _broadcast_pickled(self, mine: bytes, num_bytes: int, root: int) -> Any:
-        pickled = np.frombuffer(mine, np.uint8) if root == self.rank else np.empty(num_bytes, np.uint8)
-        self.native.broadcast(pickled, root)
-        return pickle.loads(pickled.data)
+        if receives:
+            yield from (joined[end - count : end] for count, end in zip(counts, accumulate(counts), strict=True))
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
         """Uses mapped files, not an MPI window; `docs/decisions/shared_memory.md` explains why."""

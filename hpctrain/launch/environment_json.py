@@ -35,8 +35,8 @@ _PACKAGES = (
 
 
 def environment_facts(comm: Communicator, launcher: Launcher) -> dict[str, Any]:
-    """Versions, MPI, nodes and ranks, GPUs, git and the command line, ready for JSON. All ranks."""
-    hosts = gather_hosts(comm, launcher)
+    """Versions, MPI, nodes and ranks, GPUs, git and the command line, ready for JSON; complete on rank 0. All ranks."""
+    hosts = gather_hosts(comm, launcher, root=0)
     return {
         "hpctrain": __version__,
         "python": platform.python_version(),

@@ -51,16 +51,20 @@ def look_at_host() -> Host:
     )
 
 
-def gather_hosts(comm: Communicator, launcher: Launcher) -> list[Host]:
+def gather_hosts(comm: Communicator, launcher: Launcher, root: int | None = None) -> list[Host]:
     """The node of every rank, in rank order; the first rank of each node looks at it. All ranks.
 
     A node has the cores of the launcher, which may leave some idle. But those of the ranks count if they are more, or
     too few for the ranks; and under srun, whose process may also use the cores of other jobs.
+    With `root` 0, the other ranks get an empty list.
     """
-    places = comm.gather_objects((platform.node(), usable_cores()))
+    places = comm.gather_objects((platform.node(), usable_cores()), root)
     names = [name for name, _ in places]
-    first = names.index(names[comm.rank])
-    seen = comm.gather_objects(look_at_host() if first == comm.rank else None)
+    firsts = {name: rank for rank, name in reversed([*enumerate(names)])}
+    lookers = sum(1 << rank for rank in firsts.values())  # a bit for each rank
+    if root is not None:
+        lookers = comm.gather_objects(lookers)[root]
+    seen = comm.gather_objects(look_at_host() if lookers >> comm.rank & 1 else None, root)
     affinities: dict[str, list[frozenset[int]]] = {}
     for name, own in places:
         affinities.setdefault(name, []).append(own)

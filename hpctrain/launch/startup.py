@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -74,11 +74,6 @@ class Startup:
     def end(self, part: Part) -> None:
         """Add the time since the end of the last part to `part`, which may have several pieces."""
         self.seconds[part] += self._age() - self.total
-
-
-def slowest(seconds: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """The longest time of any rank for each part; `seconds` has the times of all ranks."""
-    return {part: max(mine[part] for mine in seconds) for part in PARTS}
 
 
 def words(seconds: Mapping[str, float]) -> str:

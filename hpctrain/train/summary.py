@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpctrain.launch.startup import slowest
+import numpy as np
+
+from hpctrain.comm.operation import Op
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.timing.pipeline_bubble import Bubble
@@ -15,6 +17,7 @@ from hpctrain.train.trainer import Trainer
 def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
     """The facts about a run that are known before its first step. `notes` are for the user. All ranks."""
     run, num_weights = trainer.run, trainer.synchronizer.state.num_weights()
+    slowest = run.world.all_reduce(np.array([*run.startup.seconds.values()]), Op.MAX).tolist()
     return RunInfo(
         name=run.name,
         run_dir=run.dir,
@@ -27,7 +30,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
         total_steps=trainer.total_steps,
         first_step=trainer.step,
         notes=notes,
-        startup_slowest_seconds=slowest(run.world.comm.gather_objects(run.startup.seconds)),
+        startup_slowest_seconds=dict(zip(run.startup.seconds, slowest, strict=True)),
         **facts_of_world(run.session.world, trainer.synchronizer),
     )
 

@@ -194,7 +194,8 @@ def broadcast_object(obj: T, root_rank: int = 0) -> T:
 
 def allgather_object(obj: T) -> list[T]:
     """The objects of all ranks of the job, in rank order. They are pickled."""
-    return world_group().comm.gather_objects(obj)
+    comm = world_group().comm
+    return [own for _, own in comm.gather_objects((comm.rank, obj))]  # equal objects stay separate ones
 
 
 class DistributedGradientTape:

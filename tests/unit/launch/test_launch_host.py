@@ -105,7 +105,7 @@ class Played:
         self.rank = rank
         self._gathered = gathered
 
-    def gather_objects(self, value: Any) -> list[Any]:
+    def gather_objects(self, value: Any, root: None) -> list[Any]:
         values = self._gathered.pop(0)
         values[self.rank] = value
         return values

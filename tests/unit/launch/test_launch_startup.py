@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from hpctrain.launch.startup import PARTS, Startup, slowest, words
+from hpctrain.launch.startup import PARTS, Startup, words
 
 
 def test_the_parts_add_up_to_the_age_of_the_process() -> None:
@@ -27,11 +27,6 @@ def test_it_counts_from_the_start_of_the_process() -> None:
     first = startup.total
     startup.end("data")
     assert 0 < first <= startup.total < 3600
-
-
-def test_of_each_part_the_slowest_rank_counts() -> None:
-    ranks = [{**dict.fromkeys(PARTS, 1.0), "import": 2.0}, {**dict.fromkeys(PARTS, 0.5), "model": 3.0}]
-    assert slowest(ranks) == {**dict.fromkeys(PARTS, 1.0), "import": 2.0, "model": 3.0}
 
 
 def test_a_process_knows_its_age() -> None:
