@@ -1,8 +1,7 @@
 """Gossip graphs: the peers from which each rank receives in each round.
 
-A graph is data: for each round a tuple `sources`, in which `sources[rank]` are the peers whose weights the rank
-receives, in rising order, each once and never the rank itself. The peers to which it sends follow from that, so sends
-and receives always match. All graphs exist for any number of ranks, including 1, except the hypercube.
+A graph computes the peers of one rank, so that no rank holds a table of all. They are in rising order, each once and
+never the rank itself. All graphs exist for any number of ranks, including 1, except the hypercube.
 
 Exponential graphs are those of Ying et al. 2021 ("Exponential graph is provably efficient for decentralized deep
 training"): directed, with equal in-degree and out-degree. The others are undirected: a rank also sends to its sources.
@@ -11,10 +10,10 @@ training"): directed, with equal in-degree and out-degree. The others are undire
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import partial
-from typing import Protocol
+from functools import lru_cache
 
 import numpy as np
 
@@ -22,55 +21,77 @@ from hpctrain.errors import MeshError, SettingsError
 
 Sources = tuple[tuple[int, ...], ...]
 
+Peers = Callable[[int], Iterable[int]]
+"""The peers of a rank. They may contain a rank twice, numbers modulo the size, and the rank itself."""
+
 _WORD = 2**64
 _MATCHING = int.from_bytes(b"matching", "big")  # so that equal seeds give unrelated numbers for other purposes
 
 
-class Graph(Protocol):
-    """The sources of each rank, round by round."""
+@dataclass(frozen=True)
+class Graph(ABC):
+    """The peers of each of `size` ranks, round by round; rounds are counted from 0."""
+
+    size: int
 
     @property
-    def size(self) -> int:
-        """Number of ranks."""
-
-    @property
+    @abstractmethod
     def period(self) -> int:
         """Number of rounds after which the graph repeats; 0: never."""
 
+    @abstractmethod
+    def sources_of(self, round: int, rank: int) -> tuple[int, ...]:
+        """The peers from which a rank receives."""
+
+    def destinations_of(self, round: int, rank: int) -> tuple[int, ...]:
+        """The peers to which it sends."""
+        return self.sources_of(round, rank)
+
+    def degree(self, round: int, rank: int) -> int:
+        """Number of its sources."""
+        return len(self.sources_of(round, rank))
+
     def sources(self, round: int) -> Sources:
-        """The peers from which each rank receives in a round, counted from 0."""
+        """The sources of all ranks."""
+        return tuple(self.sources_of(round, rank) for rank in range(self.size))
 
 
 @dataclass(frozen=True)
-class PeriodicGraph:
-    """Repeats `rounds` in order; a single round gives a graph that never changes."""
+class PeriodicGraph(Graph):
+    """Repeats `rounds` in order, each with sources and destinations; a single round gives a static graph."""
 
-    rounds: tuple[Sources, ...]
-
-    @property
-    def size(self) -> int:
-        """Number of ranks."""
-        return len(self.rounds[0])
+    rounds: tuple[tuple[Peers, Peers], ...]
 
     @property
     def period(self) -> int:
         """Number of rounds after which the graph repeats."""
         return len(self.rounds)
 
-    def sources(self, round: int) -> Sources:
-        """The peers from which each rank receives in a round, counted from 0."""
-        return self.rounds[round % self.period]
+    def sources_of(self, round: int, rank: int) -> tuple[int, ...]:
+        """The peers from which a rank receives."""
+        return self._distinct(self.rounds[round % self.period][0](rank), rank)
+
+    def destinations_of(self, round: int, rank: int) -> tuple[int, ...]:
+        """The peers to which it sends."""
+        return self._distinct(self.rounds[round % self.period][1](rank), rank)
+
+    def degree(self, round: int, rank: int) -> int:
+        """Number of its sources; all others need not be listed for that."""
+        has_all = self.rounds[round % self.period][0](rank) == range(self.size)
+        return self.size - 1 if has_all else super().degree(round, rank)
+
+    def _distinct(self, peers: Iterable[int], rank: int) -> tuple[int, ...]:
+        return tuple(sorted({peer % self.size for peer in peers} - {rank}))
 
 
 @dataclass(frozen=True)
-class RandomMatching:
+class RandomMatching(Graph):
     """Pairs all ranks at random in each round. Every pairing is equally likely; with an odd number, one rank rests.
 
     The pairs depend only on seed and round, both modulo 2**64: neighbours in the sorting order of Philox's raw output,
-    like the order of samples (`data/order.py`), so every rank computes the same pairs with any version of NumPy.
+    so every rank computes the same pairs with any version of NumPy.
     """
 
-    size: int
     seed: int
 
     @property
@@ -78,15 +99,18 @@ class RandomMatching:
         """0: it never repeats."""
         return 0
 
-    def sources(self, round: int) -> Sources:
-        """The peer of each rank in a round, counted from 0; none for a rank that rests."""
-        key = np.array([self.seed % _WORD, round % _WORD], dtype=np.uint64)
-        counter = np.array([0, 0, 0, _MATCHING], dtype=np.uint64)
-        order = np.argsort(np.random.Philox(key=key, counter=counter).random_raw(self.size), kind="stable").tolist()
-        peers: list[tuple[int, ...]] = [()] * self.size
-        for left, right in zip(order[::2], order[1::2], strict=False):
-            peers[left], peers[right] = (right,), (left,)
-        return tuple(peers)
+    def sources_of(self, round: int, rank: int) -> tuple[int, ...]:
+        """The peer of a rank; none for a rank that rests."""
+        order = _order(self.size, self.seed, round)
+        place = int((order == rank).argmax()) ^ 1
+        return tuple(order[place : place + 1].tolist())
+
+
+@lru_cache(maxsize=1)
+def _order(size: int, seed: int, round: int) -> np.ndarray:
+    key = np.array([seed % _WORD, round % _WORD], dtype=np.uint64)
+    counter = np.array([0, 0, 0, _MATCHING], dtype=np.uint64)
+    return np.argsort(np.random.Philox(key=key, counter=counter).random_raw(size), kind="stable")
 
 
 def graph_of(topology: str, size: int, seed: int = 0) -> Graph:
@@ -145,7 +169,7 @@ def hypercube(size: int) -> PeriodicGraph:
 
 def exponential(size: int) -> PeriodicGraph:
     """The ranks at distance 1, 2, 4, ... after this one, all in each round; degree ceil(log2(size))."""
-    return _static(size, lambda rank: [rank + distance for distance in _distances(size)])
+    return PeriodicGraph(size, (_directed(*_distances(size)),))
 
 
 def one_peer_exponential(size: int) -> PeriodicGraph:
@@ -155,16 +179,16 @@ def one_peer_exponential(size: int) -> PeriodicGraph:
     """
     # A single rank would be its own source, which is removed, but it still has one round.
     distances = _distances(size) or [0]
-    return PeriodicGraph(tuple(_sources(size, partial(_one_behind, distance)) for distance in distances))
+    return PeriodicGraph(size, tuple(map(_directed, distances)))
 
 
-def _one_behind(distance: int, rank: int) -> list[int]:
-    return [rank + distance]
+def _directed(*distances: int) -> tuple[Peers, Peers]:
+    return lambda rank: [rank + far for far in distances], lambda rank: [rank - far for far in distances]
 
 
 def star(size: int) -> PeriodicGraph:
     """Rank 0 is connected to every other rank; degree size - 1 in the centre, else 1."""
-    return _static(size, lambda rank: [0] if rank else range(1, size))
+    return _static(size, lambda rank: [0] if rank else range(size))
 
 
 def full(size: int) -> PeriodicGraph:
@@ -188,10 +212,5 @@ def _distances(size: int) -> list[int]:
     return [1 << bit for bit in range((size - 1).bit_length())]
 
 
-def _static(size: int, peers: Callable[[int], Iterable[int]]) -> PeriodicGraph:
-    return PeriodicGraph((_sources(size, peers),))
-
-
-def _sources(size: int, peers: Callable[[int], Iterable[int]]) -> Sources:
-    """`peers` may contain a rank twice, numbers modulo `size`, and the rank itself."""
-    return tuple(tuple(sorted({peer % size for peer in peers(rank)} - {rank})) for rank in range(size))
+def _static(size: int, peers: Peers) -> PeriodicGraph:
+    return PeriodicGraph(size, ((peers, peers),))

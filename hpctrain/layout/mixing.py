@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.layout.gossip_graphs import Graph, PeriodicGraph, RandomMatching, Sources, graph_of
+from hpctrain.layout.gossip_graphs import Graph, PeriodicGraph, RandomMatching, graph_of
 from hpctrain.layout.mixing_matrix import Stochastic, read_matrix
 
 
@@ -63,27 +63,25 @@ class Mixing(ABC):
         return self.graph.period
 
     @abstractmethod
-    def row(self, sources: Sources, rank: int) -> dict[int, float]:
-        """Row `rank` of W in a round with these sources: by peer, the weights of its sources and its own."""
+    def row(self, round: int, rank: int) -> dict[int, float]:
+        """Row `rank` of W in a round: by peer, the weights of its sources and its own."""
 
     def neighbours(self, round: int, rank: int) -> GossipNeighbours:
         """The peers with which `rank` averages in a round. Raises ValueError for an invalid rank."""
         if not 0 <= rank < self.size:
             raise ValueError(f"there is no rank {rank} in a graph of {self.size}")
-        sources = self.graph.sources(round)
-        row = self.row(sources, rank)
+        row = self.row(round, rank)
         return GossipNeighbours(
             own_weight=row[rank],
-            sources=tuple((peer, row[peer]) for peer in sources[rank]),
-            destinations=tuple(peer for peer in range(self.size) if rank in sources[peer]),
+            sources=tuple((peer, row[peer]) for peer in self.graph.sources_of(round, rank)),
+            destinations=self.graph.destinations_of(round, rank),
         )
 
     def matrix(self, round: int) -> np.ndarray:
         """W of a round, (size, size) float64: row i has the weights of the sources of rank i."""
-        sources = self.graph.sources(round)
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
-            row = self.row(sources, rank)
+            row = self.row(round, rank)
             matrix[rank, list(row)] = list(row.values())
         return matrix
 
@@ -98,7 +96,7 @@ class Mixing(ABC):
         the mean.
         """
         if isinstance(self.graph, RandomMatching):
-            return math.sqrt(second_eigenvalue(_expected_matching(self.size)))
+            return math.sqrt((self.size > 1) / 2 if self.size % 2 else (self.size - 2) / (2 * self.size - 2))
         product = np.eye(self.size)
         for round in range(self.period):
             product = self.matrix(round) @ product
@@ -114,10 +112,10 @@ class MetropolisMixing(Mixing):
     graphs, although these are directed.
     """
 
-    def row(self, sources: Sources, rank: int) -> dict[int, float]:
+    def row(self, round: int, rank: int) -> dict[int, float]:
         """Row `rank` of W, by peer."""
-        peers = sources[rank]
-        weights = {peer: 1 / (1 + max(len(peers), len(sources[peer]))) for peer in peers}
+        peers = self.graph.sources_of(round, rank)
+        weights = {peer: 1 / (1 + max(len(peers), self.graph.degree(round, peer))) for peer in peers}
         return {**weights, rank: 1 - math.fsum(weights.values())}
 
 
@@ -128,14 +126,17 @@ class GivenMixing(Mixing):
     """
 
     def __init__(self, matrix: np.ndarray) -> None:
-        nonzero = [np.flatnonzero(row).tolist() for row in matrix]
-        sources = tuple(tuple(peer for peer in peers if peer != rank) for rank, peers in enumerate(nonzero))
-        super().__init__(PeriodicGraph((sources,)))
-        self._given = matrix
+        """Only the weights that are not 0 are kept."""
+        self._rows = [{peer: float(row[peer]) for peer in np.flatnonzero(row).tolist()} for row in matrix]
+        receivers: list[list[int]] = [[] for _ in matrix]
+        for rank, row in enumerate(self._rows):
+            for peer in row:
+                receivers[peer].append(rank)
+        super().__init__(PeriodicGraph(len(matrix), ((self._rows.__getitem__, receivers.__getitem__),)))
 
-    def row(self, sources: Sources, rank: int) -> dict[int, float]:
+    def row(self, round: int, rank: int) -> dict[int, float]:
         """Row `rank` of W, by peer."""
-        return {peer: float(self._given[rank, peer]) for peer in (*sources[rank], rank)}
+        return {rank: 0.0, **self._rows[rank]}
 
 
 def second_eigenvalue(matrix: np.ndarray) -> float:
@@ -144,15 +145,3 @@ def second_eigenvalue(matrix: np.ndarray) -> float:
     These are the eigenvalues of W, except that one eigenvalue 1 has become 0.
     """
     return float(np.abs(np.linalg.eigvals(matrix - 1 / len(matrix))).max())
-
-
-def _expected_matching(size: int) -> np.ndarray:
-    """E[W^T W] over all matchings, (size, size). P is the permutation of the pairs; W is (I + P) / 2, and W^T W is W.
-
-    Two ranks meet with probability 1 / (size - 1) if the size is even; else 1 / size, which is also the probability to
-    rest.
-    """
-    even = size % 2 == 0
-    meets = np.full((size, size), 1 / (size - even))
-    np.fill_diagonal(meets, 0 if even else 1 / size)
-    return 0.5 * np.eye(size) + 0.5 * meets

@@ -91,7 +91,7 @@ def test_the_torus_is_as_square_as_it_can_be(size: int, shape: tuple[int, int]) 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 13])
 def test_a_torus_of_a_prime_number_of_ranks_is_a_ring(size: int) -> None:
-    assert graph_of("torus", size) == graph_of("ring", size)
+    assert graph_of("torus", size).sources(0) == graph_of("ring", size).sources(0)
 
 
 @given(st.integers(1, 40), st.integers(0, 2**70), st.integers(0, 2**40))

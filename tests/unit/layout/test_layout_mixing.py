@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import tracemalloc
 from itertools import permutations
 from pathlib import Path
 
@@ -209,3 +210,15 @@ def test_the_matrix_of_the_page_is_taken(repository: Path, tmp_path: Path) -> No
     page = (repository / "docs" / "howto" / "gossip.md").read_text()
     (tmp_path / "w.csv").write_text(re.findall(r"^```\n(# three ranks(?:.*\n)*?)```$", page, re.MULTILINE)[0])
     assert Mixing.of_file(tmp_path / "w.csv", 3, Stochastic.DOUBLY).contraction() == pytest.approx(0.5)
+
+
+@pytest.mark.parametrize("name", [*PERIODIC, "random_matching"])
+def test_a_rank_of_a_large_graph_needs_only_memory_for_its_peers(name: str) -> None:
+    tracemalloc.start()
+    try:
+        neighbours = Mixing.of(name, 16384).neighbours(3, 5)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert neighbours.own_weight + sum(weight for _, weight in neighbours.sources) == pytest.approx(1)
+    assert peak < 500_000 + 1000 * len(neighbours.sources)
