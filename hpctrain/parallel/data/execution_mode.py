@@ -16,6 +16,7 @@ from hpctrain.comm.solo import CompletedRequest, Solo
 T = TypeVar("T")
 
 _HUB = 0  # the rank that receives the votes and metrics of all others in asynchronous execution
+_FAN_OUT = 64  # ranks that report to one rank; in larger worlds they form a tree
 _LONGEST_SLEEP = 2e-3  # seconds, for a rank that is not ready for its next step
 
 
@@ -113,7 +114,8 @@ class Asynchronous:
 
     Ranks report their progress to rank 0 without waiting: a message is sent when the previous one has arrived. If some
     rank votes, for example to stop, every rank receives the vote, and all synchronise at the step of the fastest rank.
-    A suspended rank does not block others until then, and resumes.
+    A suspended rank does not block others until then, and resumes. Above 65 ranks, messages are summed along a tree;
+    a suspended rank then also holds back those of the ranks below it.
 
     A rank that waits for others in the middle of a step must call `poll` meanwhile: they may be waiting for its answer
     to a vote.
@@ -138,7 +140,8 @@ class Asynchronous:
         self._steps = 0  # steps of this rank since the start, which is the same step for all ranks
         self._meeting_step = 0  # step of the last agreed meeting, counted in the same way
         self._settled: np.ndarray | None = None  # the votes that led to it, until `meet` returns them
-        self._peers = range(1, group.size) if self.evaluates else [_HUB]
+        below = range(group.size)[group.rank * _FAN_OUT + 1 :][:_FAN_OUT]
+        self._peers = [*below] if self.evaluates else [(group.rank - 1) // _FAN_OUT, *below]
         self._channels: list[SumChannel] = []
         self._late = np.zeros(0)  # metrics received, and not returned yet
         self._votes = np.zeros(0)  # votes of all ranks, as far as they have arrived
@@ -216,15 +219,21 @@ class Asynchronous:
         self._comm.close()
 
     def _exchange(self, metrics: np.ndarray, votes: np.ndarray) -> None:
-        """Receive messages that have arrived; the hub forwards votes, and keeps metrics."""
-        received = np.sum([channel.recv() for channel in self._channels], axis=0) + np.zeros(len(metrics) + len(votes))
-        self._late += received[: len(metrics)]
-        received_votes = received[len(metrics) :]
-        self._votes += votes + received_votes
-        if self.evaluates:
-            metrics, votes = np.zeros_like(metrics), votes + received_votes
+        """Receive messages that have arrived; votes go to all ranks, and metrics to the hub, which keeps them."""
+        upward, from_above = np.concatenate([metrics, votes]), np.zeros(len(votes))
         for channel in self._channels:
-            channel.send(np.concatenate([metrics, votes]))
+            received = channel.recv()
+            if channel.peer < self._rank:
+                from_above = received[len(metrics) :]
+            else:
+                upward += received
+                if self.evaluates:
+                    self._late += received[: len(metrics)]
+        votes = upward[len(metrics) :] + from_above
+        self._votes += votes
+        downward = np.concatenate([np.zeros_like(metrics), votes])
+        for channel in self._channels:
+            channel.send(upward if channel.peer < self._rank else downward)
 
     def _settle(self, votes: np.ndarray) -> None:
         """The step at whose end all ranks meet: that of the rank with the most steps. All ranks."""
@@ -242,7 +251,10 @@ class Asynchronous:
         gathered = self._comm.gather_objects((value, {channel.peer: channel.num_sent for channel in self._channels}))
         for channel in self._channels:
             self._late += channel.recv(gathered[channel.peer][1][self._rank])[: len(self._late)]
-        return [its for its, _ in gathered]
+        if self._comm.size > _FAN_OUT + 1:  # some have only reached a rank on their way
+            late = self._comm.gather_objects(self._late, root=_HUB)
+            self._late[...] = sum(metrics for metrics in late if metrics.size)
+        return [value for value, _ in gathered]
 
 
 class SumChannel:

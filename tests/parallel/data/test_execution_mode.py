@@ -14,8 +14,9 @@ NUM_METRICS, NUM_VOTES = 2, 3
 NOTHING = np.zeros(NUM_VOTES)
 
 
-@pytest.fixture
-def mode(group: Group) -> Asynchronous:
+@pytest.fixture(params=[64, 1], ids=["star", "tree"])
+def mode(group: Group, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Asynchronous:
+    monkeypatch.setattr("hpctrain.parallel.data.execution_mode._FAN_OUT", request.param)
     return Asynchronous(group)
 
 
