@@ -5,7 +5,7 @@ times in `seconds`. The first rank reports a stall; if it is silent or has ended
 sends the messages, they also arrive from a rank that computes, loops or waits for its disk. A rank without messages is
 stopped, dead, or in code that holds the interpreter lock.
 
-    rank 0  <── status ──  ranks 1 ... p-1  ── status ──>  rank p-1
+    rank 0  <── status ──  ranks 1 ... p-1  ── status ──>  rank p-1       in large worlds by relays: `status_links.py`
 
 A stall is reported at most 1/8 of `seconds` late. The cost is two messages of 2 kB in that time.
 
@@ -26,14 +26,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import numpy as np
-
-from hpctrain.comm.communicator import Communicator, Request
+from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError, DeadlockError
 from hpctrain.printable import say
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
 from hpctrain.resilience.stall_report import RanksView, device_errors, headline, report, report_of_errors
+from hpctrain.resilience.status_links import StatusLinks, blocks_of, bundle_bytes, ends_of, pack, unpack
 
 BEATS = 8
 """Number of messages of a rank in the time after which a call is a stall."""
@@ -45,9 +44,6 @@ _ABORT_SECONDS = 1.0  # time in which a launcher ends the other ranks after one 
 
 _SILENT = 3.5  # a rank without a message for this number of beats is silent
 
-_UNREACHABLE = (CommunicationError, RuntimeError)
-"""Errors of messages to a rank that has ended; errors of MPI are RuntimeErrors."""
-
 Then = Callable[[CommunicationError], object]
 
 
@@ -55,9 +51,17 @@ class StallWatch:
     """Watches the calls of all ranks. All ranks make it, begin it and end it."""
 
     def __init__(
-        self, comm: Communicator, recorder: FlightRecorder, can_communicate: Callable[[], bool] = lambda: True
+        self,
+        comm: Communicator,
+        recorder: FlightRecorder,
+        can_communicate: Callable[[], bool] = lambda: True,
+        *,
+        has_relays: bool = True,
     ) -> None:
-        """`comm` has all ranks, and is used for nothing else; the thread ends when it may not communicate any more."""
+        """`comm` has all ranks, and is used for nothing else; the thread ends when it may not communicate any more.
+
+        Ranks that do not end together cannot have relays.
+        """
         self._seconds = math.inf
         self._then: Then
         self._log: Path | None
@@ -65,14 +69,23 @@ class StallWatch:
         self._recorder = recorder
         self._can_communicate = can_communicate
         self._pid = os.getpid()
-        self._listeners = sorted({0, comm.size - 1})
-        self._others = [rank for rank in range(comm.size) if rank != comm.rank]
-        self._heard = [time.perf_counter()] * comm.size  # time of the last message of each rank
+        self._listeners = ends_of(range(comm.size))
+        self._made = time.perf_counter()
+        self._heard: dict[int, float] = {}  # time of the last message of each rank
         self._statuses: dict[int, RankStatus] = {}
         self._gone: set[int] = set()
-        self._buffers = {rank: np.empty(NUM_BYTES, np.uint8) for rank in self._others if comm.rank in self._listeners}
-        self._arrivals: dict[int, Request] = {}
-        self._departures: dict[int, Request] = {}
+        blocks = blocks_of(comm.size) if has_relays else [range(comm.size)]
+        self._block = blocks[comm.rank // len(blocks[0])]
+        is_relay, is_listener, has_blocks = comm.rank in ends_of(self._block), comm.rank in self._listeners, blocks[1:]
+        self._in_block = StatusLinks(
+            comm, 0, NUM_BYTES, ends_of(self._block), self._block if is_relay else (), self._gone
+        )
+        targets = self._listeners if has_blocks and is_relay else ()
+        relays = ends_of(*blocks) if has_blocks and is_listener else ()
+        self._of_blocks = StatusLinks(comm, 1, bundle_bytes(len(blocks[0])), targets, relays, self._gone)
+        self._messages: dict[int, bytes] = {}  # the encoded statuses of the block
+        self._has_news = False  # whether one of them has not been forwarded
+        self._bundles: dict[int, tuple[float, bytes]] = {}  # of each relay the last, with its time
         self._reported: set[tuple[str, int, str, str] | tuple[int, int]] = set()  # the calls of the last report
         self._is_deadlock = False  # whether there seems to be one, which is not reported yet
         self._has_reported_errors = False
@@ -107,23 +120,38 @@ class StallWatch:
             self._wake.set()
             self._comm.idle_barrier()
             self._stop_thread()
-            self._complete_messages()
+            self._in_block.close()
+            self._of_blocks.close()
 
     def end(self) -> None:
         """End of the program, without waiting for other ranks."""
         if self._pid == os.getpid():
             self._ended = True
             self._stop_thread()
-            self._send_status(RankStatus.own(self._recorder, self._ended))
+            self._in_block.send(RankStatus.own(self._recorder, self._ended).encode())
 
-    def beat(self, now: float) -> None:
-        """Send the status of this rank, receive that of the others, and report a stall if there is one."""
+    def beat(self, now: float, *, is_answer: bool = False) -> None:
+        """Send the status of this rank, receive that of the others, and report a stall if there is one.
+
+        In answer to an urgent message only news is sent: two ranks would answer each other for ever.
+        """
         own = RankStatus.own(self._recorder, self._ended)
-        self._send_status(own)
+        message = self._messages[self._comm.rank] = own.encode()
+        if not is_answer:
+            self._in_block.send(message)
         was_awake = not self._is_silent(self._comm.rank, now)  # otherwise the last messages of others are old too
         self._statuses[self._comm.rank], self._heard[self._comm.rank] = own, now
         self._listen(now)
-        if was_awake and self._is_reporter(now):
+        is_urgent = any(self._statuses[rank].is_urgent for rank in self._messages)
+        if self._of_blocks.targets and (self._has_news or not is_answer):
+            self._has_news = False
+            entries = ((rank, now - self._heard[rank], message) for rank, message in self._messages.items())
+            self._of_blocks.send(pack(entries, is_urgent))
+        self._is_deadlock = False
+        # Reading the statuses of thousands of ranks takes time from training.
+        is_calm = self._bundles and not is_urgent and not any(bundle[0] for _, bundle in self._bundles.values())
+        if was_awake and self._is_reporter(now) and not is_calm:
+            self._read_bundles()
             self._report_stalls(now)
 
     def _run(self) -> None:
@@ -137,9 +165,11 @@ class StallWatch:
             is_urgent = is_urgent or bool(error)
             now, before, call = time.perf_counter(), call, awaited.index if awaited else self._recorder.open_call
             looks = looks + 1 if call and call == before else 0
-            if is_urgent or now >= due or looks == _URGENT_LOOKS or self._listen(now) or self._is_deadlock:
+            if is_urgent or now >= due or looks == _URGENT_LOOKS or self._is_deadlock:
                 self.beat(now)
                 due = now + self._beat_seconds
+            elif self._listen(now):
+                self.beat(now, is_answer=True)
 
     @property
     def _beat_seconds(self) -> float:
@@ -155,61 +185,29 @@ class StallWatch:
         if self._thread.is_alive():
             self._thread.join()
 
-    def _send_status(self, status: RankStatus) -> None:
-        """Send to each listener that has received the previous message, so that messages do not pile up."""
-        message = np.frombuffer(status.encode(), np.uint8)
-        for listener in self._listeners:
-            if listener == self._comm.rank or listener in self._gone:
-                continue
-            try:
-                if listener not in self._departures or self._departures[listener].test():
-                    self._departures[listener] = self._comm.isend(message, listener)
-            except _UNREACHABLE:
-                self._gone.add(listener)
-
     def _listen(self, now: float) -> bool:
         """Receive all messages that have arrived; returns whether one of them is urgent."""
         is_urgent = False
-        for rank in self._buffers:
-            try:
-                while rank not in self._gone and self._arrival(rank).test():
-                    self._take(rank, now)
-                    is_urgent = is_urgent or (rank in self._statuses and self._statuses[rank].is_urgent)
-            except _UNREACHABLE:
-                self._gone.add(rank)
+        for rank, message in self._in_block.receive():
+            self._messages[rank], self._statuses[rank], self._heard[rank] = message, RankStatus.decode(message), now
+            self._has_news, is_urgent = True, is_urgent or self._statuses[rank].is_urgent
+        for relay, bundle in self._of_blocks.receive():
+            self._bundles[relay], self._heard[relay] = (now, bundle), now
+            is_urgent = is_urgent or bool(bundle[0])
         return is_urgent
 
-    def _arrival(self, rank: int) -> Request:
-        if rank not in self._arrivals:
-            self._arrivals[rank] = self._comm.irecv(self._buffers[rank], rank)
-        return self._arrivals[rank]
-
-    def _take(self, rank: int, now: float) -> None:
-        """Process a message that has arrived; an empty one is the last."""
-        del self._arrivals[rank]
-        if self._buffers[rank].any():
-            self._statuses[rank], self._heard[rank] = RankStatus.decode(self._buffers[rank].tobytes()), now
-        else:
-            self._gone.add(rank)
-
-    def _complete_messages(self) -> None:
-        """Complete all transfers, the empty message of each rank being the last."""
-        empty = np.zeros(NUM_BYTES, np.uint8)
-        for listener in self._listeners:
-            if listener != self._comm.rank:
-                if listener in self._departures:
-                    self._departures[listener].wait()
-                self._departures[listener] = self._comm.isend(empty, listener)
-        for rank in self._buffers:
-            while rank not in self._gone:
-                self._arrival(rank).wait()
-                self._take(rank, time.perf_counter())
-        for departure in self._departures.values():
-            departure.wait()
+    def _read_bundles(self) -> None:
+        """Take the newest status of each rank of the other blocks."""
+        heard: dict[int, float] = {}
+        for arrived, bundle in self._bundles.values():
+            for rank, age, message in unpack(bundle):
+                if rank not in self._block and arrived - age > heard.get(rank, -math.inf):
+                    self._statuses[rank], heard[rank] = RankStatus.decode(message), arrived - age
+        self._heard.update(heard)
 
     def _view(self, now: float) -> RanksView:
         ended = {rank for rank, status in self._statuses.items() if status.ended}
-        ages = {rank: now - heard for rank, heard in enumerate(self._heard)}
+        ages = {rank: now - self._heard.get(rank, self._made) for rank in range(self._comm.size)}
         return RanksView(self._statuses, ages, self._gone | ended, self._silent_seconds)
 
     def _is_reporter(self, now: float) -> bool:
@@ -218,7 +216,7 @@ class StallWatch:
         return active[:1] == [self._comm.rank]
 
     def _is_silent(self, rank: int, now: float) -> bool:
-        return now - self._heard[rank] > self._silent_seconds
+        return now - self._heard.get(rank, self._made) > self._silent_seconds
 
     def _report_stalls(self, now: float) -> None:
         """Report the calls that take too long, unless one of them was in the report before."""

@@ -68,15 +68,19 @@ class RanksView:
     def deadlock(self) -> tuple[WaitingRank, str] | None:
         """A call that can never end, and why; None if there may be none."""
         collectives: dict[tuple[str, int], WaitingRank] = {}
+        earliest_end: dict[str, tuple[int, int]] = {}  # by group: the last call of a rank that has ended, and that rank
+        for rank in self.ended & self.statuses.keys():
+            for last in self.statuses[rank].last if self.statuses[rank].ended else ():
+                end = last.number, rank
+                earliest_end[last.group] = min(end, earliest_end.get(last.group, end))
         for waiting in self.waiting():
             call = waiting.call
             if not call.number or is_cut(call.group):
                 continue
-            for rank in self.ended & self.statuses.keys():
-                last = self.statuses[rank].last_of(call.group)
-                if self.statuses[rank].ended and last is not None and last.number < call.number:
-                    why = f"Rank {rank} has ended before this call"
-                    return waiting, f"{why}. {_SAME_ON_ALL}" if self.statuses[waiting.rank].num_calls else why
+            number, rank = earliest_end.get(call.group, (call.number, 0))
+            if number < call.number:
+                why = f"Rank {rank} has ended before this call"
+                return waiting, f"{why}. {_SAME_ON_ALL}" if self.statuses[waiting.rank].num_calls else why
             first = collectives.setdefault((call.group, call.number), waiting)
             if call.is_on_device and first.call.what != call.what:
                 return first, f"Rank {waiting.rank} is in {call.what} instead: NCCL needs the same call on all ranks"

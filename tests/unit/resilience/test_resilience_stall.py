@@ -101,6 +101,27 @@ def test_the_first_rank_reports_who_waits_and_who_does_not_come(on_ranks: Callab
     assert "test_resilience_stall.py" in told or "pytest" in told  # the stack of the main thread
 
 
+@pytest.mark.parametrize("stopped", [0, 2, 3, 4, 9])
+def test_relays_hide_no_rank(on_ranks: Callable[..., str], monkeypatch: pytest.MonkeyPatch, stopped: int) -> None:
+    monkeypatch.setattr("hpctrain.resilience.status_links.MOST_DIRECT", 3)
+    monkeypatch.setattr("hpctrain.resilience.rank_status._LONG_SECONDS", 0.0)
+
+    def test(rank: Rank) -> None:
+        rank.beat()
+        rank.beat(stopped)
+        rank.recorder.expect_delay(LATER)  # no report before all are known to wait
+        rank.beat(stopped, later=LATER)
+        rank.enter(1)
+        for delay in (LATER, LATER, -1, -1):
+            rank.recorder.expect_delay(delay)
+            rank.beat(stopped)
+        assert len(rank.stalls) == (rank.comm.rank == (0 if stopped else 9))
+
+    told = on_ranks(10, test)
+    assert f"and rank {stopped} is not in it" in told
+    assert f"  rank {stopped}: no answer" in told
+
+
 def test_a_wait_for_a_rank_that_waits_for_its_store_is_no_stall(on_ranks: Callable[..., str]) -> None:
     def test(rank: Rank) -> None:
         if rank.comm.rank == 1:
