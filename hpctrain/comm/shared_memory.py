@@ -6,6 +6,8 @@ Nothing has to be freed: the file has no name, and the kernel takes the pages ba
 drops its arrays or ends, however it ends. Each rank claims its own pages (posix_fallocate), so they lie in the memory
 of its own NUMA domain, and too little memory is reported here, not by a SIGBUS in the middle of a sum. The file is
 closed once it is mapped, so arrays do not count towards the limit of open files.
+
+Pages of other ranks enter a rank's page table, and its RSS, when it first uses them: it often needs only a slice.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def shared_segments(
     num_bytes: int,
     purpose: str,
     backings: Sequence[Backing] = (anonymous, in_shm),
-    mapping: Mapping = map_shared,
+    mapping: Mapping = map_untouched,
     claim: Claim = claim_at_once,
 ) -> list[np.ndarray]:
     """One 1-D uint8 array of zeros for each rank of a node, in rank order. All of them can read and write every array.
@@ -129,6 +131,8 @@ def shared_segments(
     for backing in backings:
         segments, failure = _share(comm, num_bytes, backing, mapping, claim)
         if not failure:
+            if claim is claim_at_once:
+                segments[comm.rank][:: mmap.PAGESIZE].any()  # fills the page table
             return segments
         failures.append(failure)
     reasons = "; ".join(dict.fromkeys(failures))
