@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpctrain.comm.flight_log import OPEN, UNDER_WAY, FlightLog, Record, read
+from hpctrain.comm.flight_log import OPEN, UNDER_WAY, FlightLog, Record, read_all
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser
@@ -26,6 +26,9 @@ was killed.
 
 The flight records of a job, and of a script with hpctrain.Run, are in the run directory; a name means the newest run in
 runs/NAME. Those of other scripts are in the temporary directory of each node, until the script ends normally.
+
+On several nodes or a network file system, the run directory has copies: a node makes one now and then, when its ranks
+stand still, and when one of them fails.
 """
 
 
@@ -36,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--last", type=int, default=10, metavar="N", help="operations of each rank; default: 10")
     try:
         given = parser.parse_args(arguments)
-        logs = [read(file) for path in given.paths for file in _files(path)]
+        logs = [log for path in given.paths for file in _files(path) for log in read_all(file)]
     except InputError as error:
         say(f"hpctrain.flight: {error}", file=sys.stderr)
         return error.exit_code
@@ -68,6 +71,8 @@ def _overview(logs: Sequence[FlightLog]) -> Iterator[str]:
     for call in [*open_calls, *newest][:1]:
         yield f"{named(statuses)} of {logs[0].size}, compared with {call.words}, begun at {_clock(call.started)}:"
         yield from states(view, call)
+    if copied := [log.copied for log in logs if log.copied]:
+        yield f"  as copied from the nodes between {_clock(min(copied))} and {_clock(max(copied))}"
     if missing := set(range(logs[0].size)) - set(statuses):
         yield f"  {named(missing)}: no record"
 

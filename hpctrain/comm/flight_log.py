@@ -5,13 +5,17 @@
 
 A record has its running number, its number among the collectives of its group, bytes, peer, start, end and five texts.
 Numbers have the byte order of the machine that wrote them.
+
+The copy of a node's records has its own mark and its time, and then such files of its ranks in one stream of zlib.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
-from dataclasses import dataclass
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 
 from hpctrain.comm.rank_ranges import ranges, ranks_in
@@ -24,6 +28,8 @@ HEADER_BYTES = 256
 END_OFFSET = 40  # offset of the end time in a record
 FILE_BYTES = HEADER_BYTES + NUM_RECORDS * RECORD.size
 MAGIC = b"HPCFLT1\n"
+_COPY_HEADER = struct.Struct("=8sd")
+_COPY_MAGIC = b"HPCFLN1\n"
 
 OPEN, UNDER_WAY = 0.0, -1.0
 """Replace the end time: the rank is inside the call; the rank has started the operation and continues meanwhile."""
@@ -125,6 +131,7 @@ class FlightLog:
     pid: int
     host: str
     records: list[Record]
+    copied: float = 0.0  # when they were copied from their node; 0: the rank writes this file itself
 
 
 def label(members: Iterable[int], ordinal: int) -> str:
@@ -137,7 +144,12 @@ def label(members: Iterable[int], ordinal: int) -> str:
 
 def in_group(rank: int, label: str) -> bool:
     """Whether a rank of the world may be in the group of this name. Long names are cut, so the answer can be unsure."""
-    return is_cut(label) or rank in ranks_in(label.partition(" ")[0])
+    return is_cut(label) or rank in _members(label)
+
+
+@lru_cache(maxsize=8)  # a report asks for every rank
+def _members(label: str) -> set[int]:
+    return ranks_in(label.partition(" ")[0])
 
 
 def is_cut(label: str) -> bool:
@@ -167,13 +179,29 @@ def decode_record(record: bytes, clock: float) -> Record:
     return _record(RECORD.unpack(record), clock)
 
 
+def encode_copy(memories: Iterable[memoryview], moment: float) -> bytes:
+    """The copy of the recorders of a node."""
+    return _COPY_HEADER.pack(_COPY_MAGIC, moment) + zlib.compress(b"".join(memories), 1)
+
+
 def read(path: Path) -> FlightLog:
-    """The log in the file `path`. Raises InputError if it cannot be read or holds something else."""
+    """The first log of `read_all`."""
+    return next(read_all(path))
+
+
+def read_all(path: Path) -> Iterator[FlightLog]:
+    """The logs in the file of a rank or a node. Raises InputError if it cannot be read or holds something else."""
     try:
-        return decode(path.read_bytes())
+        content = path.read_bytes()
+        if not content.startswith(_COPY_MAGIC):
+            yield decode(content)
+            return
+        moment, joined = _COPY_HEADER.unpack_from(content)[1], zlib.decompress(content[_COPY_HEADER.size :])
+        for start in range(0, len(joined) or 1, FILE_BYTES):
+            yield replace(decode(joined[start : start + FILE_BYTES]), copied=moment)
     except OSError as error:
         raise InputError(f"{path} cannot be read: {error.strerror}") from error
-    except InputError as error:
+    except (InputError, struct.error, zlib.error) as error:
         raise InputError(f"{path} cannot be read: {error}") from error
 
 

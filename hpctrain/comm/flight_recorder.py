@@ -109,7 +109,7 @@ class FlightRecorder:
         self._groups: Counter[tuple[int, ...]] = Counter()
         self._count = 0
         self._calls = [Call(place) for place in range(NUM_RECORDS)]
-        self._memory: bytearray | mmap.mmap
+        self._memory: bytearray | mmap.mmap | memoryview
         self._use(bytearray(FILE_BYTES))
         self._clock = time.time() - _perf_counter()
         host = socket.gethostname().encode()[:63]
@@ -173,13 +173,13 @@ class FlightRecorder:
         """The current log."""
         return decode(bytes(self._memory))
 
-    def record_to(self, path: Path) -> None:
+    def record_to(self, path: Path, mode: int = 0o666) -> None:
         """From now on write to this file, which is replaced and begins with the existing records.
 
         Raises OSError if it cannot be created; then nothing changes.
         """
         path.unlink(missing_ok=True)
-        with path.open("xb+") as file:
+        with open(path, "xb+", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             # allocates disk space: without it, a full disk would kill the process at a write to a mapped page
             file.write(self._memory)
             file.flush()
@@ -187,7 +187,13 @@ class FlightRecorder:
         self._use(mapped)
         self.path = path
 
-    def _use(self, memory: bytearray | mmap.mmap) -> None:
+    def record_in(self, memory: memoryview) -> None:
+        """From now on write to these `FILE_BYTES` bytes, which begin with the existing records."""
+        memory[:] = bytes(self._memory)
+        self._use(memory)
+        self.path = None
+
+    def _use(self, memory: bytearray | mmap.mmap | memoryview) -> None:
         self._memory = memory
         ends = memoryview(memory).cast("d")
         for call in self._calls:

@@ -15,6 +15,7 @@ from pathlib import Path
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.launch.environment import local_process, slurm_job_id
+from hpctrain.resilience.node_flights import NodeFlights
 from hpctrain.resilience.peers import PeerWatch
 from hpctrain.resilience.stall import StallWatch, Then
 
@@ -48,7 +49,9 @@ class Watchdog:
         if self._watch is not None:
             self._watch.watch_for(seconds, then, log)
             return
-        watch = self._watch = StallWatch(comm.split(0, comm.rank), self.recorder, _can_communicate)
+        watch = self._watch = StallWatch(
+            comm.split(0, comm.rank), self.recorder, _can_communicate, has_relays=local_process() is None
+        )
         watch.watch_for(seconds, then, log)
         watch.begin()
         # With MPI, ranks can only end together anyway; a local rank that waited would delay the others.
@@ -70,7 +73,7 @@ class Watchdog:
             job = slurm_job_id() or os.getppid()
             name = f"hpctrain-{job}-rank-{self.recorder.rank:04d}-{os.getpid()}.flight"
             with contextlib.suppress(OSError):  # the recording is optional
-                self.recorder.record_to(Path(tempfile.gettempdir()) / name)
+                self.recorder.record_to(Path(tempfile.gettempdir()) / name, 0o600)
                 self._temporary = self.recorder.path
                 atexit.register(self._forget, os.getpid())
 
@@ -78,6 +81,12 @@ class Watchdog:
         """Record to a file that stays, in place of a temporary one. Raises OSError."""
         self.recorder.record_to(path)
         self._forget(os.getpid())
+
+    def record_on_node(self, node: Communicator, copy: Path) -> NodeFlights:
+        """The same in the memory of the node. All its ranks; raises SharedMemoryError."""
+        flights = NodeFlights(node, self.recorder, copy)
+        self._forget(os.getpid())
+        return flights
 
     def _close_nccl(self, pid: int) -> None:
         """In the same order on all ranks, because they wait for each other."""

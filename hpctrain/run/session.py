@@ -7,14 +7,15 @@ import socket
 from contextlib import ExitStack
 from typing import Any
 
-from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, StoreUnavailableError
+from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, SharedMemoryError, StoreUnavailableError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.launch.world import World
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, exit_code
+from hpctrain.resilience.node_flights import NodeFlights, is_on_local_disk
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
-from hpctrain.run.reporters.rank_log import log_file
+from hpctrain.run.reporters.rank_log import HeldLog, log_file
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.whole_file import write_json
 
@@ -34,6 +35,7 @@ class Session:
         self.world, self.run_dir = world, run_dir
         self.strategy = ""
         self.owns_summary = False
+        self._flights: NodeFlights | None = None
 
     def open(self, settings: RunSettings, until_the_end: ExitStack) -> RunDir:
         """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks."""
@@ -45,11 +47,15 @@ class Session:
             created = RunDir.open(settings.run)
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
             created.remove_partial_files()
+            created.remove_flights()
             return created
 
         run_dir = self.run_dir = self.world.ranks.collect(create)[0]
         assert run_dir
-        handler = log_file(run_dir.rank_log(group.rank))
+        is_local = group.num_nodes == 1 and all(group.comm.gather_objects(is_on_local_disk(run_dir.path)))
+        path = run_dir.rank_log(group.rank)
+        # A log of an earlier start is continued, so that its last lines are not taken for those of this one.
+        handler = log_file(path) if is_local or group.rank == 0 or path.exists() else HeldLog(path)
         until_the_end.callback(handler.close)
         until_the_end.callback(log.removeHandler, handler)
         log.addHandler(handler)
@@ -58,11 +64,20 @@ class Session:
         until_the_end.callback(setattr, log, "propagate", log.propagate)
         log.propagate = False
         log.info("rank %d of %d on %s", group.rank, group.size, socket.gethostname())
+        try:
+            if is_local:
+                self.world.watchdog.record_to(run_dir.flight(group.rank))
+            else:
+                self._flights = self.world.watchdog.record_on_node(group.node_comm, run_dir.node_flights(group.node))
+                until_the_end.callback(self._flights.close)
+                self._flights.begin(settings.comm.stall_seconds)
+        except (OSError, SharedMemoryError) as error:
+            log.warning("no flight record: %s", error)
         self._start_watchdog(settings, run_dir)
         return run_dir
 
     def _start_watchdog(self, settings: RunSettings, run_dir: RunDir) -> None:
-        """Record the calls of this rank in the run directory, and start the stall watch. All ranks."""
+        """Start the peer watch and the stall watch. All ranks."""
         world, comm = self.world, settings.comm
 
         def after(stall: CommunicationError) -> None:
@@ -78,10 +93,6 @@ class Session:
             end_for_lost_rank(loss, world.comm)
 
         world.watchdog.watch_peers(world.group.node_comm, after_loss)
-        try:
-            world.watchdog.record_to(run_dir.flight(world.group.rank))
-        except OSError as error:
-            log.warning("no flight record: %s", error)
         world.watchdog.watch_stalls(world.comm, comm.stall_seconds, after, run_dir.stalls)
         if comm.check:
             world.group.check_calls()
@@ -114,4 +125,6 @@ class Session:
                 write_json(run_dir.summary, summary)
             except HpctrainError as another:  # e.g. a full disk: the first error is the one to report
                 log.error("%s", another)
+        if self._flights:
+            self._flights.copy()
         return summary

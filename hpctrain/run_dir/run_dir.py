@@ -16,7 +16,7 @@
       trace.json        a timeline of every rank, with run.trace
       metrics.prom, tensorboard/, mlflow/, wandb/   metrics for other programs, with run.metrics_to
       logs/rank-0000.log
-      logs/rank-0000.flight   the last calls of a rank
+      logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
       .supervised       while a supervisor would start the run again
@@ -217,9 +217,19 @@ class RunDir:
         """The flight record of one rank."""
         return self.path / "logs" / f"rank-{rank:04d}.flight"
 
+    def node_flights(self, node: int) -> Path:
+        """The copy of the flight records of a node, in place of those of its ranks."""
+        return self.path / "logs" / f"node-{node:04d}.flight"
+
+    def remove_flights(self) -> None:
+        """Those of an earlier start, which may have had other ranks. Only the holder of the lock."""
+        for path in (*self.flights(), *self.path.glob("logs/.node-*.partial")):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
     def flights(self) -> list[Path]:
-        """The existing flight records, by rank."""
-        return sorted(self.path.glob("logs/rank-*.flight"))
+        """The existing flight records, by rank or by node."""
+        return sorted([*self.path.glob("logs/rank-*.flight"), *self.path.glob("logs/node-*.flight")])
 
     @property
     def stalls(self) -> Path:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.comm.flight_log import read
+from hpctrain.errors import InputError
 from hpctrain.launch.supervision import OpenedRun, version_of
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -28,9 +30,12 @@ class StallCheck:
 
     def cause(self, run: OpenedRun, progress: object, now: float) -> str:
         """Empty unless the run is stalled. `progress` changes with each step."""
-        run_dir, calls = RunDir(Path(run.dir)), b""
+        run_dir = RunDir(Path(run.dir))
+        calls: object = None
         with suppress(OSError):
             calls = run_dir.flight(0).read_bytes()
+        with suppress(InputError):
+            calls = calls or read(run_dir.node_flights(0)).records
         if (activity := (run.dir, progress, calls)) != self._activity:
             self._activity, self._active_at, self._is_reported = activity, now, False
         if (reports := version_of(run_dir.stalls)) not in (run.old_stalls, self._reports):

@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from hpctrain.comm.flight_log import OPEN, FlightLog, Record, read
+from hpctrain.comm.flight_log import OPEN, FlightLog, Record, read_all
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import InputError
 from hpctrain.run_dir.run_dir import RunDir
@@ -36,6 +37,7 @@ class RankState:
         since: start of that call, or end of the last one; seconds since 1970 by the clock of its node.
         waiting: share of recent time spent in calls; None if there are too few calls.
         ended: whether it ran on this machine, and no longer writes this record.
+        copied: the time of this state, if it is from a copy of the record; else 0.
     """
 
     rank: int
@@ -44,6 +46,7 @@ class RankState:
     since: float
     waiting: float | None
     ended: bool
+    copied: float = 0.0
 
 
 class RankReader:
@@ -52,23 +55,25 @@ class RankReader:
     def __init__(self, run_dir: RunDir) -> None:
         self._run_dir = run_dir
         self._states: dict[int, RankState] = {}
-        self._next = 0
+        self._unread: list[Path] = []
 
     def look(self, world_size: int) -> list[RankState]:
         """The ranks with records, in order; ranks of an earlier and larger world are omitted."""
-        for path in map(self._run_dir.flight, self._turn(world_size)):
-            try:
-                log = read(path)
-            except InputError:  # missing, or not readable from here
-                continue
-            if log.records:
-                self._states[log.rank] = state_of(log, path)
+        num_read = 0
+        for path in self._turn():
+            with suppress(InputError):  # not readable from here
+                for log in read_all(path):
+                    num_read += 1
+                    if log.records:
+                        self._states[log.rank] = state_of(log, None if log.copied else path)
+            if num_read >= FILES_AT_ONCE:
+                break
         return [self._states[rank] for rank in sorted(self._states) if rank < world_size]
 
-    def _turn(self, world_size: int) -> list[int]:
-        ranks = [(self._next + offset) % world_size for offset in range(min(world_size, FILES_AT_ONCE))]
-        self._next += len(ranks)
-        return ranks
+    def _turn(self) -> Iterator[Path]:
+        self._unread = self._unread or self._run_dir.flights()[::-1]
+        while self._unread:
+            yield self._unread.pop()
 
 
 def state_of(log: FlightLog, path: Path | None = None) -> RankState:
@@ -77,7 +82,7 @@ def state_of(log: FlightLog, path: Path | None = None) -> RankState:
     since = inside.started if inside else max(max(record.started, record.ended) for record in log.records)
     is_quiet = time.time() - since > _QUIET_SECONDS
     ended = log.host == socket.gethostname()[:63] and not _is_recording(log.pid, path if is_quiet else None)
-    return RankState(log.rank, log.host, inside, since, _share_of_waiting(log.records), ended)
+    return RankState(log.rank, log.host, inside, since, _share_of_waiting(log.records), ended, log.copied)
 
 
 def _is_recording(pid: int, path: Path | None) -> bool:

@@ -239,6 +239,9 @@ def _balance(states: Sequence[RankState]) -> str:
 def _doing(snapshot: RunSnapshot, state: RankState) -> str:
     if state.ended:
         return "ended"
+    if state.copied:
+        age = formatting.duration(max(snapshot.now - state.copied, 0.0))
+        return f"{age} ago in {state.doing.words if state.doing else 'no call'}"
     since = formatting.duration(max(snapshot.now - state.since, 0.0))
     return f"for {since} in {state.doing.words if state.doing else 'no call'}"
 

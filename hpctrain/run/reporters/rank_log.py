@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from collections import deque
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from hpctrain.run_dir.run_log import NOTE
 from hpctrain.whole_file import why_not_written
 
 _ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
+_MOST_HELD = 1000  # lines
 
 
 class _LogLine(logging.Formatter):
@@ -46,6 +48,33 @@ def log_file(path: Path) -> logging.Handler:
         raise HpctrainError(f"cannot write {path}: {why_not_written(error, path)}") from error
     handler.setFormatter(_LogLine())
     return handler
+
+
+class HeldLog(logging.Handler):
+    """Keeps the lines of a rank in memory until its first warning: most ranks of a large job never need a file."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self._path = path.absolute()
+        self._held: deque[logging.LogRecord] = deque()
+        self._file: logging.Handler | None = None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Hold the line, or write it after those that were held."""
+        self._held.append(record)
+        if len(self._held) > _MOST_HELD:
+            del self._held[1]  # the first marks the start
+        if self._file or record.levelno >= logging.WARNING:
+            with suppress(HpctrainError):
+                self._file = self._file or log_file(self._path)
+                while self._held:
+                    self._file.handle(self._held.popleft())
+
+    def close(self) -> None:
+        """Close the file, if there is one."""
+        if self._file:
+            self._file.close()
+        super().close()
 
 
 class RankLog(Reporter):
