@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job
     from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
-    from hpctrain.run_dir.continued_job import LoadedJob
+    from hpctrain.run_dir.continued_job import BackedUpRecord, LoadedJob
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -59,7 +59,13 @@ def _refuse(error: HpctrainError, prints: bool) -> int:
 
 
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
-    loaded = _load(request, launcher)
+    from hpctrain.train.deferred_backup import DeferredBackup
+
+    backup = DeferredBackup(lambda find: _load(request, launcher, find))
+    try:
+        loaded: LoadedJob | HpctrainError = backup.before_joining(launcher.size)
+    except HpctrainError as error:
+        loaded = error
     job = loaded if isinstance(loaded, HpctrainError) else loaded.job
     if not isinstance(job, HpctrainError) and _wants_ranks(job, launcher):
         code = _start_ranks(job, launcher)
@@ -80,8 +86,9 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
         if refused is not None:
             return _refuse(refused, world.group.rank == 0)
     assert not isinstance(loaded, HpctrainError)
-    job = loaded.job
     try:
+        loaded = backup.after_joining(loaded, world.ranks)
+        job = loaded.job
         _agree(job, world)
     except HpctrainError as error:
         return _refuse(error, world.group.rank == 0)
@@ -126,26 +133,21 @@ def _start_ranks(job: Job, launcher: Launcher) -> int | None:
         return _refuse(error, launcher.rank == 0)
 
 
-def _load(request: ParsedArguments, launcher: Launcher) -> LoadedJob | HpctrainError:
-    from hpctrain.backup.restore import backed_up_record
+def _load(request: ParsedArguments, launcher: Launcher, from_backup: BackedUpRecord) -> LoadedJob:
     from hpctrain.launch.supervision import restart_settings
     from hpctrain.run.reporters.exports import check_installed
     from hpctrain.run_dir.continued_job import load_continued
 
-    try:
-        by_mpi = launcher.launched and launcher.name != LOCAL
-        loaded = load_continued(
-            request.job,
-            [*request.overrides, *restart_settings()],
-            launcher.size if launcher.launched else None,
-            by_mpi=by_mpi,
-            from_backup=backed_up_record,
-        )
-        if launcher.rank == 0:  # only rank 0 writes metrics
-            check_installed(loaded.job.run.metrics_to)
-        return loaded
-    except HpctrainError as error:
-        return error
+    loaded = load_continued(
+        request.job,
+        [*request.overrides, *restart_settings()],
+        launcher.size if launcher.launched else None,
+        by_mpi=launcher.launched and launcher.name != LOCAL,
+        from_backup=from_backup,
+    )
+    if launcher.rank == 0:  # only rank 0 writes metrics
+        check_installed(loaded.job.run.metrics_to)
+    return loaded
 
 
 def _agree(job: Job, world: World) -> None:

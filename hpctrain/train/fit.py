@@ -12,12 +12,14 @@ from hpctrain.backup.restore import backed_up_record
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
+from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run_dir.continued_job import LoadedJob, load_continued
+from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.task import Task
 
@@ -86,8 +88,11 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
     overrides = [f"task.factory={module}:{kind.__name__}", *name, *request.overrides]
     if joined() is None:  # these settings only have an effect in the first call
-        comm = load_continued(request.job, overrides, from_backup=backed_up_record).job.comm
+        backup = DeferredBackup(lambda find: load_continued(request.job, overrides, from_backup=find))
+        first = backup.before_joining(detect_launcher().size)
+        comm = first.job.comm
         init(comm.tuning_file, device_path=comm.device_path, thread_level=comm.thread_level)
+        backup.after_joining(first, joined_world().ranks)
     world = joined_world()
 
     def load() -> LoadedJob:
