@@ -28,7 +28,7 @@ from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
 from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
-from hpctrain.parallel.data.weight_partition import WeightPartition
+from hpctrain.parallel.data.weight_partition import NodeSlices, WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.model_channels import ModelChannel
@@ -42,6 +42,8 @@ from hpctrain.schedules.lower import lower
 from hpctrain.schedules.placement import Placement
 from hpctrain.schedules.schedule import Schedule, forward_only
 
+SLICE_BYTES = 256 * 1024
+"""Of a bucket, for each rank of a node: a rank needs a page table for each slice that it reads, however short."""
 DEFAULT_BUCKET_BYTES = 4 * 2**20
 DEVICE_BUCKET_BYTES = 25 * 2**20  # as in torch's DistributedDataParallel
 _WITH_STATE = ("gradient_sync", "weight_sync", "precision")  # parts of a plan with state for checkpoints
@@ -282,6 +284,9 @@ class Plan:
             hybrid=hybrid,
         )
         components = STRATEGIES[settings.strategy](inputs)
+        is_sliced = isinstance(components.partition, NodeSlices) and settings.compression == "none"
+        if is_sliced and bucket_bytes == DEFAULT_BUCKET_BYTES:
+            bucket_bytes = max(bucket_bytes, axes["data"].nodes.num_leaders * SLICE_BYTES)
         execution_mode = components.execution_mode or Synchronous(world, axes["data"])
         if verify_every and not (execution_mode.together and STRATEGY_FACTS[settings.strategy].ranks_agree):
             who = f"with {settings.strategy} ranks" if execution_mode.together else "ranks that do not step together"
