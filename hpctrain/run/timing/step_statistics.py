@@ -52,7 +52,7 @@ class StepStatistics:
         After only a few steps the median step may itself be slow; then the result is 0.
         """
         mine = self._first_seconds - float(np.median(self._step_seconds)) if self._step_seconds else 0.0
-        return max(0.0, *group.comm.gather_objects(mine))
+        return max(0.0, float(group.all_reduce(np.array([mine]), Op.MAX)[0]))
 
     def totals(self, group: Group) -> dict[str, Any]:
         """The part of summary.json that is computed from steps, the same on every rank. All ranks.
@@ -65,8 +65,8 @@ class StepStatistics:
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)
         per_rank = group.comm.gather_objects((peak_rss_bytes(), group.traffic.bytes_sent))
-        totals = group.comm.gather_objects((self._samples, self._all_seconds))
-        samples, seconds = sum(samples for samples, _ in totals), max(seconds for _, seconds in totals)
+        samples = int(group.all_reduce(np.array([self._samples], np.int64))[0])
+        seconds = float(group.all_reduce(np.array([self._all_seconds]), Op.MAX)[0])
         return {
             "samples_per_second": samples / seconds if seconds else 0.0,
             "train_seconds": seconds,
