@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[3]))  # for `benchmarks`
+sys.path.insert(0, str(Path(__file__).parents[3]))  # for `benchmarks`, before an installed package of that name
 
 from benchmarks.harness.hosts import hosts
 from benchmarks.harness.namespaces import enter_namespaces
