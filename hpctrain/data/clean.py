@@ -78,6 +78,8 @@ def clean(
     """
     inputs, targets = _flat(inputs), _flat(targets)
     bad_inputs, bad_targets = _bad(inputs), _bad(targets)
+    if not (bad_inputs.any() or bad_targets.any()):
+        return CleaningReport(len(rows)), rows[:0]
     without_target = bad_targets.any(axis=1)
     bad = np.asarray(bad_inputs.any(axis=1) | without_target)
     out = {"refuse": np.zeros_like(bad), "drop": bad, "impute": without_target}[missing]

@@ -9,6 +9,7 @@ from typing import Protocol
 import numpy as np
 
 from hpctrain.data.order import Indices
+from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
@@ -52,7 +53,7 @@ class OnDemandReader:
     """Implements `Reader`: prepares samples when they are requested; sample k is in row `rows[k]` of the source."""
 
     share: Share
-    rows: Indices
+    rows: Rows
     prepare: Preparation
     domain: DomainPart = WHOLE
 
@@ -87,7 +88,7 @@ class PreparedReader:
     ids: Indices | None
 
     @classmethod
-    def of(cls, share: Share, rows: Indices, ids: Indices | None, prepare: Preparation) -> PreparedReader:
+    def of(cls, share: Share, rows: Rows, ids: Indices | None, prepare: Preparation) -> PreparedReader:
         """Read and prepare these rows, piece by piece, so that raw and prepared samples are never completely in memory
         together.
         """
@@ -186,18 +187,6 @@ class Dataset:
     def part(self, domain: DomainPart) -> Dataset:
         """The same samples, of which `read` returns only that part."""
         return self if domain.takes_whole else replace(self, reader=self.reader.part(domain))
-
-    def mine(self, ids: Indices, share: slice) -> Indices:
-        """The samples of a global batch that this rank computes, in the order of the batch.
-
-        They are its `share`, if every rank can read every sample; else those that it holds.
-        """
-        if self.held is None:
-            return ids[share]
-        if not len(self.held):
-            return ids[:0]
-        places = np.minimum(np.searchsorted(self.held, ids), len(self.held) - 1)
-        return np.asarray(ids[self.held[places] == ids])
 
     def read(self, ids: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Inputs (n, *sample_shape) of the training dtype (tokens: int64), and targets; n may be 0.

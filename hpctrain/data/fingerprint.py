@@ -1,20 +1,21 @@
 """Fingerprint of training data: a few numbers that reveal changed data when a run is resumed.
 
 It is cheap, so it does not detect every change. It has names and shapes, some samples, and for normalised data the
-statistics of all samples. It does not depend on location and format of the files, or on the number of ranks.
+mean and deviation. It does not depend on location and format of the files, or on the number of ranks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from math import isclose, prod
+from operator import or_
 from typing import Any
 from zlib import crc32
 
 import numpy as np
 
 from hpctrain.data.dataset import Preparation
-from hpctrain.data.order import Indices
+from hpctrain.data.rows import Rows, positions_in
 from hpctrain.data.share import Share
 from hpctrain.layout.rank_group import RankGroup
 
@@ -23,14 +24,14 @@ _VALUES_PER_READ = 1 << 20  # larger samples are read one by one, so that the ch
 _ROUNDING = 1e-9  # relative tolerance for sums, because order and processor change the last bits
 
 
-def fingerprint(share: Share, rows: Indices, prepare: Preparation, ranks: RankGroup) -> dict[str, Any]:
+def fingerprint(share: Share, rows: Rows, prepare: Preparation, ranks: RankGroup) -> dict[str, Any]:
     """The fingerprint of the training samples in these rows: names and numbers for JSON, the same on every rank.
 
     All ranks, each of which reads some of the samples that are used. Raises DataError.
     """
     source, transform, classes = share.source, prepare.transform, prepare.targets.classes
     looked_at = rows[np.unique(np.linspace(0, len(rows) - 1, _NUM_SAMPLES, dtype=np.int64))]
-    mine = np.intersect1d(looked_at, share.rows, assume_unique=True)
+    mine = share.rows[positions_in(share.rows, looked_at)[:]]
 
     def read() -> dict[int, float]:
         sums: list[float] = []
@@ -40,7 +41,7 @@ def fingerprint(share: Share, rows: Indices, prepare: Preparation, ranks: RankGr
             sums += (_sums(inputs) + _sums(targets)).tolist()
         return dict(zip(mine.tolist(), sums, strict=True))
 
-    samples = {row: its for found in ranks.collect(read) for row, its in found.items()}
+    samples = ranks.merged(read, or_)
     common = [np.ravel(its) for its in (transform.shift, transform.divisor) if its is not None]
     return {
         "columns": crc32(repr(source.columns).encode()),

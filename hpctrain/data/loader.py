@@ -11,8 +11,18 @@ import numpy as np
 
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
-from hpctrain.data.order import Indices, batch_of, epoch_order, interleaved_batch, num_batches
+from hpctrain.data.order import (
+    DrawBatch,
+    Indices,
+    SampleOrder,
+    batch_of,
+    epoch_order,
+    ids_at,
+    interleaved_batch,
+    num_batches,
+)
 from hpctrain.data.prefetch import ahead
+from hpctrain.data.rows import LazyIndices, RowRange
 from hpctrain.errors import DataError, HpctrainError, StoreUnavailableError
 from hpctrain.layout.blocks import block, proportional_blocks
 
@@ -32,10 +42,7 @@ class Samples(Protocol):
 
     @property
     def held(self) -> Indices | None:
-        """Those of this rank; None: it can read all."""
-
-    def mine(self, ids: Indices, share: slice) -> Indices:
-        """Those of a global batch that this rank computes."""
+        """Those of this rank, ascending; None: it can read all."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +62,7 @@ class Loader:
 
     Attributes:
         error: with `defer_errors`, why a batch of the latest epoch or evaluation could not be read; else None.
+        draw: if it is set, it chooses the samples of each batch of an epoch.
     """
 
     def __init__(
@@ -69,6 +77,7 @@ class Loader:
         prefetch: int,
         num_parts: int = 0,
         defer_errors: bool = False,
+        order: SampleOrder = "auto",
     ) -> None:
         """Batches of `batch_size` samples over all ranks; `prefetch` of them are prepared in advance (0: none).
 
@@ -78,6 +87,8 @@ class Loader:
         `defer_errors`: a batch that cannot be read raises nothing; it and all later ones are an `UnreadBatch`.
         """
         self.error: HpctrainError | None = None
+        self.draw: DrawBatch | None = None
+        self._order: SampleOrder = order
         self._defer_errors = defer_errors
         self._dataset = dataset
         self.batch_size = batch_size
@@ -126,24 +137,35 @@ class Loader:
         return self._read_all(self._evaluation(batch_size))
 
     def _epoch(self, number: int, start: int, stop: int | None) -> Iterator[BatchPlace]:
-        length = len(self._dataset)
-        order = epoch_order(length, self._seed, number) if self._shuffle else np.arange(length, dtype=np.int64)
-        share = self._share
+        length, share = len(self._dataset), self._share
+        is_shuffled = self._shuffle and not self.draw
+        order = epoch_order(length, self._seed, number, self._order) if is_shuffled else RowRange(0, length)
         for index in range(self.batches_per_epoch)[start:stop]:
-            ids = batch_of(order, self.batch_size, index)
-            yield BatchPlace(self._dataset.mine(ids, share(len(ids))), len(ids), number, index)
+            if self.draw:
+                order = self.draw(number, index)
+            batch = range(len(order)) if self.draw else batch_of(length, self.batch_size, index)
+            yield BatchPlace(self._mine(order, batch, share(len(batch))), len(batch), number, index)
 
     def _evaluation(self, batch_size: int) -> Iterator[BatchPlace]:
         length = len(self._dataset)
-        order = np.arange(length, dtype=np.int64)
         for index in range(self.evaluation_length(batch_size)):
             if self._dataset.held is None:
-                ids = batch_of(order, batch_size, index)  # neighbours are close on disk
+                batch = batch_of(length, batch_size, index)  # neighbours are close on disk
             else:
-                ids = interleaved_batch(length, batch_size, index)  # neighbours are on the same rank
-            for part in self._parts[: max(1, len(ids) - self._parts.start)]:  # the others have no sample
-                share = self._even_share(len(ids), range(part, part + 1))
-                yield BatchPlace(self._dataset.mine(ids, share), len(ids), 0, index)
+                batch = interleaved_batch(length, batch_size, index)  # neighbours are on the same rank
+            for part in self._parts[: max(1, len(batch) - self._parts.start)]:  # the others have no sample
+                share = self._even_share(len(batch), range(part, part + 1))
+                yield BatchPlace(self._mine(RowRange(0, length), batch, share), len(batch), 0, index)
+
+    def _mine(self, order: Indices | LazyIndices, batch: range, share: slice) -> Indices:
+        """This rank's samples at these positions of an order: those that it holds, or its `share` if it reads any."""
+        held = self._dataset.held
+        if held is None:
+            return ids_at(order, batch[share])
+        if not len(held):
+            return held
+        ids = ids_at(order, batch)
+        return np.asarray(ids[held.take(held.searchsorted(ids), mode="clip") == ids])
 
     def _even_share(self, length: int, parts: range) -> slice:
         """Some consecutive parts of a batch that is divided into equal ones."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -14,8 +15,9 @@ from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
 from hpctrain.data.fingerprint import fingerprint
 from hpctrain.data.held_memory import check_memory
-from hpctrain.data.order import Indices
+from hpctrain.data.order import SampleOrder
 from hpctrain.data.preparation_file import to_arrays
+from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
 from hpctrain.data.share import Partition, Share
 from hpctrain.data.sources.categories import with_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
@@ -23,12 +25,12 @@ from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.data.statistics import Moments, merge_all
-from hpctrain.data.survey import Survey, merge_surveys, moments, survey, target_moments
+from hpctrain.data.survey import Survey, measured_rows, merge_surveys, moments, survey, target_moments
 from hpctrain.data.target_notes import notes_on_targets
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform, fitted_shape, per
 from hpctrain.errors import DataError
-from hpctrain.layout.rank_group import Gather, RankGroup
+from hpctrain.layout.rank_group import FAN_IN, Gather, RankGroup, ReduceObjects
 from hpctrain.layout.slabs import DomainPart
 
 if TYPE_CHECKING:
@@ -73,7 +75,7 @@ class _Part:
 
     share: Share
     found: Survey
-    kept: np.ndarray
+    kept: Rows
 
 
 def open_data(
@@ -86,11 +88,14 @@ def open_data(
     predicts: str = "auto",
     for_images: bool = False,
     free_bytes: float = math.inf,
+    reduce: ReduceObjects | None = None,
+    world: RankGroup | None = None,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
     `dtype` is that of inputs and of regression targets. `gather` returns every rank's value, in rank order, on every
-    rank; it is used to agree, and an error on one rank is raised on all.
+    rank; it is used to agree, and an error on one rank is raised on all. `reduce`: see `RankGroup`. `world`: all
+    ranks that call, if there are several such groups; only the first of them lists and indexes files.
 
     `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
@@ -98,15 +103,16 @@ def open_data(
 
     Raises MemoryShortage, before samples are read, if a rank cannot hold its part of them in `free_bytes`.
     """
-    ranks, dtype = RankGroup(rank, size, gather), np.dtype(dtype)
+    ranks, dtype = RankGroup(rank, size, gather, reduce), np.dtype(dtype)
     of_classes = predicts == "classes"
-    sources = _open(settings, ranks, for_images, predicts)
+    sources = _open(settings, world or ranks, for_images, predicts)
     ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
     main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
     if tests:
         train_rows, test_rows = main.kept, tests[0].kept
     else:
-        train_rows, test_rows = main.share.source.split(main.kept, settings.test_fraction, settings.split_seed)
+        split = main.share.source.split
+        train_rows, test_rows = split(main.kept, settings.test_fraction, settings.split_seed, settings.order)
     _check_shapes(parts)
     is_normalized = settings.normalize_targets == "standard"
     targets = _targets(parts, dtype, predicts == "values" or is_normalized, ranks)
@@ -114,10 +120,14 @@ def open_data(
     num_samples = sum(len(part.kept) for part in parts)
     describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, predicts, is_normalized)
     notes = ranks.each(describe) if uses_targets else []
+    has_fill = any(part.found.cleaning.imputed for part in parts)  # a column may then have only a few values
+    measured = train_rows if has_fill else measured_rows(train_rows, settings.split_seed, settings.order)
     if is_normalized and uses_targets:
-        found = ranks.collect(lambda: target_moments(main.share, train_rows, targets))
-        targets = targets.normalized(merge_all(found, found[0].mean.shape))
-    prepare = Preparation(_fit_transform(settings, dtype, parts, train_rows, ranks), targets)
+        measure = partial(target_moments, main.share, measured, targets)
+        targets = targets.normalized(_moments_of_all(measure, settings.order, ranks))
+    prepare = Preparation(_fit_transform(settings, dtype, main.share, measured, has_fill, ranks), targets)
+    if len(measured) < len(train_rows) and (prepare.transform.shift is not None or targets.units):
+        notes.append(f"mean and deviation are those of {len(measured):,} training samples, spread evenly over all")
     train_set = ranks.each(lambda: _dataset(main.share, train_rows, prepare))
     test_set = ranks.each(lambda: _dataset(parts[-1].share, test_rows, prepare)) if len(test_rows) else None
     target_shape = main.share.read_targets(train_rows[:0]).shape[1:]
@@ -213,7 +223,7 @@ def _look_through(settings: Data, sources: list[Source], ranks: RankGroup, of_cl
     found: list[Survey] = []
     for source in sources:
         shares.append(_share(settings, source, ranks, of_classes))
-        found.append(merge_surveys(ranks.collect(partial(survey, shares[-1], settings.missing))))
+        found.append(ranks.merged(partial(survey, shares[-1], settings.missing), Survey.merge))
         # Whole numbers that are stored as real ones in the test data alone are labels too.
         of_classes = of_classes or not found[0].targets.has_reals
     are_words = merge_surveys(found).are_words  # a few samples to test on may all be called "inf"
@@ -225,7 +235,7 @@ def _share(settings: Data, source: Source, ranks: RankGroup, of_classes: bool) -
     automatic: Partition = "batch" if source.random_access else "range"
     asked = settings.partition
     partition: Partition = automatic if asked == "auto" or asked == "feature" else asked
-    share = ranks.each(lambda: Share.of(source, partition, ranks.rank, ranks.size, settings.split_seed))
+    share = ranks.each(lambda: Share.of(source, partition, ranks.rank, ranks.size, settings.split_seed, settings.order))
     return replace(share, of_classes=of_classes)
 
 
@@ -237,7 +247,9 @@ def _select_rows(settings: Data, share: Share, found: Survey) -> _Part:
             f"{source.name} has {found.cleaning.found()}; the first is {source.where(*found.cleaning.first)}. "
             'Correct the data, or set data.missing to "drop" (these samples) or "impute" (the mean)'
         )
-    kept = np.delete(np.arange(len(source), dtype=np.int64), found.dropped)
+    kept = (
+        RowsExcept(len(source), np.sort(np.concatenate(found.dropped))) if found.dropped else RowRange(0, len(source))
+    )
     if not len(kept):
         raise DataError(f"{source.name} has no samples left: {found.cleaning.done()}")
     return _Part(share, found, kept)
@@ -253,13 +265,16 @@ def _check_same(source: Source, ranks: RankGroup) -> None:
         (crc32(repr(columns).encode()), f"{source.name} with the columns {shown(columns)}"),
         (crc32(repr(source.units).encode()), f"{source.name} in row groups of {shown([*map(str, source.units)])}"),
     )
-    opened = ranks.gather(facts)
-    for rank, found in enumerate(opened):
-        for (its, words), (first, expected) in zip(found, opened[0], strict=True):
-            if its != first:
+    of_first = ranks.once(lambda: facts)
+
+    def compare() -> None:
+        for (fact, found), (first, expected) in zip(facts, of_first, strict=True):
+            if fact != first:
                 raise DataError(
-                    f"all ranks must open the same data, but rank {rank} has {words}, and rank 0 has {expected}"
+                    f"all ranks must open the same data, but rank {ranks.rank} has {found}, and rank 0 has {expected}"
                 )
+
+    ranks.each(compare)
 
 
 def _check_shapes(parts: list[_Part]) -> None:
@@ -270,19 +285,17 @@ def _check_shapes(parts: list[_Part]) -> None:
 
 
 def _fit_transform(
-    settings: Data, dtype: np.dtype, parts: list[_Part], train_rows: Indices, ranks: RankGroup
+    settings: Data, dtype: np.dtype, share: Share, train_rows: Rows, has_fill: bool, ranks: RankGroup
 ) -> Transform:
     """The transform given by the settings, with statistics of the training samples of all ranks."""
-    share = parts[0].share
     source = share.source
     shape = _shape(settings, source)
     if source.is_tokens:
         return Transform(shape, np.dtype(np.int64))
-    has_fill = any(part.found.cleaning.imputed for part in parts)
     if settings.normalize == "none" and not has_fill:
         return Transform(shape, dtype, divisor=None if settings.scale == 1 else settings.scale)
     with np.errstate(over="ignore", invalid="ignore"):
-        seen = merge_all(ranks.collect(lambda: moments(share, train_rows, shape)), shape)
+        seen = _moments_of_all(partial(moments, share, train_rows, shape), settings.order, ranks)
     if not (is_known := np.isfinite(seen.m2)).all():
         raise DataError(
             f"{source.name}: {source.position_name(int(is_known.argmin()))} has values so large that their "
@@ -294,6 +307,16 @@ def _fit_transform(
     # Scaling has no effect, because mean and deviation are scaled too. A constant has no deviation.
     used = per(seen.counting(len(train_rows)), settings.normalize_per)
     return Transform(shape, dtype, fill, used.mean, np.where(used.varies, used.deviation, settings.scale))
+
+
+def _moments_of_all(measure: Callable[[], Moments], order: SampleOrder, ranks: RankGroup) -> Moments:
+    """Merged along a tree; with the sorted order rank after rank, as the runs that have it were rounded. All ranks."""
+
+    def own() -> Moments:
+        found = measure()
+        return found if ranks.rank else merge_all([found], found.count.shape)
+
+    return ranks.merged(own, Moments.merge, ranks.size if order == "sorted" else FAN_IN)
 
 
 def _fill(seen: Moments, share: Share) -> np.ndarray:
@@ -336,15 +359,15 @@ def _where(word: str, parts: list[_Part], ranks: RankGroup) -> str:
     return parts[0].share.source.name
 
 
-def _dataset(share: Share, rows: Indices, prepare: Preparation) -> Dataset:
+def _dataset(share: Share, rows: Rows, prepare: Preparation) -> Dataset:
     """The data set whose sample k is in row `rows[k]` of the source."""
 
     def dataset(reader: PreparedReader | OnDemandReader, held: np.ndarray | None) -> Dataset:
         return Dataset(len(rows), prepare.transform.shape, prepare.targets, reader, held)
 
-    if share.held is not None:
-        ids = np.flatnonzero(np.isin(rows, share.held))
-        return dataset(PreparedReader.of(share, rows[ids], ids, prepare), ids)
+    if share.is_held:
+        ids = positions_in(rows, share.rows)[:]
+        return dataset(PreparedReader.of(share, RowsAt(rows, ids), ids, prepare), ids)
     sample_bytes = sum(array.itemsize * math.prod(array.shape[1:]) for array in prepare(share.read(rows[:0])))
     if share.source.decoded_when_read or len(rows) * sample_bytes > PREPARED_BYTES:
         return dataset(OnDemandReader(share, rows, prepare), None)

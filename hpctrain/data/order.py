@@ -1,20 +1,38 @@
 """The order of samples: a permutation that depends on seed and epoch, not on the number of ranks.
 
-A permutation is the sorting order of the raw output of Philox, a counter-based generator (Salmon et al., "Parallel
-random numbers: as easy as 1, 2, 3", SC 2011). NumPy guarantees that this raw output never changes, but not
+Up to `MOST_SORTED` samples it is the sorting order of the raw output of Philox, a counter-based generator (Salmon et
+al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011). For more it is a bijection with keys from that output,
+which a rank evaluates for the positions that it needs. NumPy guarantees that the raw output never changes, but not
 `Generator.permutation`: so a run can be continued, or its order recomputed, with any version.
+
+Stored runs depend on every constant here.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
+from math import isqrt
+from typing import Literal
 
 import numpy as np
 
+from hpctrain.data.rows import LazyIndices, RowRange, Rows, RowsExcept, TiledRows, hashed
+
+MOST_SORTED = 2**20
+"""Sorting so many samples takes about 30 MB, and makes all orders equally likely."""
 _WORD = 2**64
+_ROUNDS = 6
+_MOST_IN_PATTERN = 2**16
+
+SampleOrder = Literal["auto", "sorted"]
+"""The setting `data.order`."""
 
 Indices = np.ndarray
 """Numbers of samples, rows or columns, from 0: (n,) int64."""
+
+DrawBatch = Callable[[int, int], Indices]
+"""The ids of a global batch, of any length, by its epoch and its index in that: in place of a piece of an order."""
 
 
 class Purpose(IntEnum):
@@ -25,33 +43,86 @@ class Purpose(IntEnum):
     PARTITION = 2
 
 
-def keyed_order(length: int, purpose: Purpose, seed: int, index: int = 0) -> Indices:
-    """A permutation of `range(length)`, (length,) int64, that depends only on the arguments.
+class FeistelPermutation(LazyIndices):
+    """A permutation of `range(length)`, with one round of a Feistel network for each key.
 
-    `seed` and `index` are taken modulo 2**64.
+    The network permutes the smallest square that holds these numbers, and is repeated for results outside of them
+    (cycle walking).
     """
+
+    def __init__(self, length: int, keys: list[int]) -> None:
+        self._length, self._keys, self._side = length, keys, isqrt(max(length - 1, 0)) + 1
+
+    def __len__(self) -> int:
+        return self._length
+
+    def _at(self, positions: Indices) -> Indices:
+        numbers = self._permuted(positions.astype(np.uint64))  # the square may exceed int64
+        while (is_outside := numbers >= np.uint64(self._length)).any():
+            numbers[is_outside] = self._permuted(numbers[is_outside])
+        return numbers.view(np.int64)
+
+    def _permuted(self, numbers: np.ndarray) -> np.ndarray:
+        side = np.uint64(self._side)
+        left, right = np.divmod(numbers, side)
+        for key in self._keys:
+            left, right = right, (left + hashed(right, key, self._side).view(np.uint64)) % side
+        return np.asarray(left * side + right)
+
+
+def is_sorted(length: int, order: SampleOrder) -> bool:
+    """Whether orders of so many samples are found by sorting all of them."""
+    return order == "sorted" or length <= MOST_SORTED
+
+
+def keyed_order(
+    length: int, purpose: Purpose, seed: int, index: int = 0, order: SampleOrder = "auto"
+) -> Indices | LazyIndices:
+    """A permutation of `range(length)` that depends only on the arguments; `seed` and `index` count modulo 2**64."""
     key = np.array([seed % _WORD, index % _WORD], dtype=np.uint64)
-    counter = np.array([0, 0, 0, purpose], dtype=np.uint64)
-    words = np.asarray(np.random.Philox(key=key, counter=counter).random_raw(length), dtype=np.uint64)
-    return np.argsort(words, kind="stable").astype(np.int64, copy=False)
+    generator = np.random.Philox(key=key, counter=np.array([0, 0, 0, purpose], dtype=np.uint64))
+    if not is_sorted(length, order):
+        return FeistelPermutation(length, generator.random_raw(_ROUNDS).tolist())
+    return np.argsort(generator.random_raw(length), kind="stable").astype(np.int64, copy=False)
 
 
-def epoch_order(length: int, seed: int, epoch: int) -> Indices:
-    """The order of `length` samples in one epoch, (length,) int64: the same on every rank, for any number of ranks."""
-    return keyed_order(length, Purpose.EPOCH, seed, epoch)
+def epoch_order(length: int, seed: int, epoch: int, order: SampleOrder = "auto") -> Indices | LazyIndices:
+    """The order of `length` samples in one epoch: the same on every rank, for any number of ranks."""
+    return keyed_order(length, Purpose.EPOCH, seed, epoch, order)
 
 
-def hold_out(length: int, fraction: float, seed: int) -> tuple[Indices, Indices]:
-    """Divide `range(length)` into training and test positions, both sorted int64.
+def hold_out(length: int, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
+    """Divide `range(length)` into training and test positions. The result depends only on the arguments.
 
-    The result depends only on the arguments.
-
-    The test part is `fraction` of the samples, rounded. It has at least one sample if the fraction is not 0, but always
-    leaves at least one sample for training.
+    Both ascend, so that evaluations and epochs without shuffling read files from front to back.
     """
-    num_test = min(max(round(length * fraction), int(fraction > 0)), max(length - 1, 0))
-    order = keyed_order(length, Purpose.SPLIT, seed)
-    return np.sort(order[num_test:]), np.sort(order[:num_test])
+    return _divide(length, num_held_out(length, fraction), seed, order)
+
+
+def num_held_out(length: int, fraction: float) -> int:
+    """`fraction` of the samples, rounded: at least one if the fraction is not 0, but never all."""
+    return min(max(round(length * fraction), int(fraction > 0)), max(length - 1, 0))
+
+
+def _divide(length: int, num_drawn: int, seed: int, order: SampleOrder) -> tuple[Rows, Rows]:
+    """The positions that are left, and those that are drawn: the first of a permutation, of all or of one tile."""
+    if is_sorted(length, order):
+        permutation = keyed_order(length, Purpose.SPLIT, seed, order=order)
+        return np.sort(permutation[num_drawn:]), np.sort(permutation[:num_drawn])
+    if not num_drawn:
+        return RowRange(0, length), RowRange(0, 0)
+    if 2 * num_drawn > length:  # the smaller part is stored
+        return _divide(length, length - num_drawn, seed, order)[::-1]
+    num_tiles = -(-num_drawn // _MOST_IN_PATTERN)
+    count = num_drawn // num_tiles
+    period = count + (length - num_drawn) // num_tiles
+    pattern = np.sort(keyed_order(period, Purpose.SPLIT, seed)[:count])
+    if num_tiles == 1:
+        return RowsExcept(length, pattern), pattern
+    num_tiles -= 1  # the last one takes the remainders
+    left, drawn = _divide(length - num_tiles * period, num_drawn - num_tiles * count, seed, order)
+    tiles = period, num_tiles, seed
+    return TiledRows(RowsExcept(period, pattern), *tiles, left), TiledRows(pattern, *tiles, drawn)
 
 
 def num_batches(length: int, batch_size: int) -> int:
@@ -59,14 +130,19 @@ def num_batches(length: int, batch_size: int) -> int:
     return -(-length // batch_size)
 
 
-def batch_of(order: Indices, batch_size: int, index: int) -> Indices:
-    """The ids of global batch `index` of an order."""
-    return order[index * batch_size : (index + 1) * batch_size]
+def batch_of(length: int, batch_size: int, index: int) -> range:
+    """The positions of global batch `index` in an order."""
+    return range(length)[index * batch_size : (index + 1) * batch_size]
 
 
-def interleaved_batch(length: int, batch_size: int, index: int) -> Indices:
+def ids_at(order: Indices | LazyIndices, positions: range) -> Indices:
+    """The ids at these positions of an order."""
+    return order[positions.start : positions.stop : positions.step]
+
+
+def interleaved_batch(length: int, batch_size: int, index: int) -> range:
     """The ids of batch `index`, spread evenly over `range(length)`: the batches together contain each id once.
 
     If every rank holds one range of the samples, such batches give all ranks work at the same time.
     """
-    return np.arange(index, length, num_batches(length, batch_size), dtype=np.int64)
+    return range(index, length, num_batches(length, batch_size))

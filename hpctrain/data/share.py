@@ -8,8 +8,9 @@ from typing import Literal
 
 import numpy as np
 
-from hpctrain.data.order import Indices
-from hpctrain.data.partition import by_hash, by_random, by_range, by_units
+from hpctrain.data.order import Indices, SampleOrder
+from hpctrain.data.partition import by_hash, by_random, by_range, by_units, unit_bounds
+from hpctrain.data.rows import RowRange, Rows, RowsAt, chunks_of, positions_in
 from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import as_labels
 
@@ -27,33 +28,39 @@ class Share:
 
     Attributes:
         source: the source that is divided.
-        rows: (n,) int64, ascending: rows that only this rank checks.
-        held: rows on which only this rank computes in training; None: any rank can read any row.
+        rows: those that only this rank checks.
+        is_held: whether only this rank computes on them in training; else any rank can read any row.
         loaded: rows, inputs and targets in memory; None: read from the source when needed.
         of_classes: integer targets are labels even if they are stored as real numbers.
     """
 
     source: Source
-    rows: Indices
-    held: np.ndarray | None
-    loaded: tuple[np.ndarray, np.ndarray, np.ndarray] | None
+    rows: Rows
+    is_held: bool
+    loaded: tuple[Rows, np.ndarray, np.ndarray] | None
     of_classes: bool = False
 
     @classmethod
-    def of(cls, source: Source, partition: Partition, rank: int, size: int, seed: int) -> Share:
+    def of(
+        cls, source: Source, partition: Partition, rank: int, size: int, seed: int, order: SampleOrder = "auto"
+    ) -> Share:
         """This rank's part. Reads it into memory if it is held, or if samples cannot be read individually."""
         if partition == "batch":
-            everything = None if source.random_access else np.arange(len(source), dtype=np.int64)
-            return cls(source, by_range(len(source), size, rank), None, _load(source, everything))
-        held = _held(source, partition, rank, size, seed)
-        return cls(source, held, held, _load(source, held))
+            everything = None if source.random_access else RowRange(0, len(source))
+            return cls(source, by_range(len(source), size, rank), False, _load(source, everything))
+        held = _held(source, partition, rank, size, seed, order)
+        return cls(source, held, True, _load(source, held))
+
+    def own(self, rows: Rows) -> Rows:
+        """Those of some rows that this rank checks."""
+        return RowsAt(rows, positions_in(rows, self.rows))
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Raw inputs and targets, as returned by `Source.read`, of rows that this rank can read."""
         if self.loaded is None:
             inputs, targets = self.source.read(rows)
         else:
-            places = np.searchsorted(self.loaded[0], rows)
+            places = self.loaded[0].searchsorted(rows)
             inputs, targets = self.loaded[1][places], self.loaded[2][places]
         return inputs, as_labels(targets) if self.of_classes else targets
 
@@ -62,26 +69,25 @@ class Share:
         if self.loaded is None:
             targets = self.source.read_targets(rows)
         else:
-            targets = self.loaded[2][np.searchsorted(self.loaded[0], rows)]
+            targets = self.loaded[2][self.loaded[0].searchsorted(rows)]
         return as_labels(targets) if self.of_classes else targets
 
-    def chunks(self, rows: Indices) -> Iterator[Indices]:
+    def chunks(self, rows: Rows) -> Iterator[Indices]:
         """The rows in pieces of bounded size."""
         sample_bytes = 8 * max(int(np.prod(self.source.input_shape)), 1)
-        step = max(CHUNK_BYTES // sample_bytes, 1)
-        return (rows[start : start + step] for start in range(0, len(rows), step))
+        return chunks_of(rows, max(CHUNK_BYTES // sample_bytes, 1))
 
 
-def _held(source: Source, partition: Partition, rank: int, size: int, seed: int) -> np.ndarray:
+def _held(source: Source, partition: Partition, rank: int, size: int, seed: int, order: SampleOrder) -> Rows:
     length = len(source)
     if partition == "random":
-        return by_random(length, size, rank, seed)
+        return by_random(length, size, rank, seed, order)
     if partition == "hash":
-        return by_hash(length, size, rank, seed)
-    if source.units and max(len(by_units(source.units, size, each)) for each in range(size)) * size <= UNEVEN * length:
+        return by_hash(length, size, rank, seed, order)
+    if source.units and np.diff(unit_bounds(source.units, size)).max() * size <= UNEVEN * length:
         return by_units(source.units, size, rank)
     return by_range(length, size, rank)
 
 
-def _load(source: Source, rows: Indices | None) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
-    return None if rows is None else (rows, *source.read(rows))
+def _load(source: Source, rows: Rows | None) -> tuple[Rows, np.ndarray, np.ndarray] | None:
+    return None if rows is None else (rows, *source.read(rows[:]))

@@ -5,14 +5,20 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 import numpy as np
 
 from hpctrain.data.clean import CleaningReport, Missing, clean, may_be_words
-from hpctrain.data.order import Indices
+from hpctrain.data.order import Indices, SampleOrder
+from hpctrain.data.rows import RowRange, Rows, RowsAt, TiledRows
 from hpctrain.data.share import Share
 from hpctrain.data.statistics import Moments, merge_all
 from hpctrain.data.targets import Targets, TargetSurvey
+
+MOST_MEASURED = 2**24
+"""Of more training samples, only so many are read for mean and deviation."""
+_NUM_RUNS = 2**12
 
 
 @dataclass(frozen=True)
@@ -21,14 +27,14 @@ class Survey:
 
     Attributes:
         cleaning: missing and infinite values.
-        dropped: (k,) int64, ascending: rows that are removed because of them.
+        dropped: arrays of the rows that are removed because of them, in any order.
         targets: the kinds and labels of the targets in the other rows.
         of_words: the same if the targets turn out to be words, because "inf" and "nan" are then labels as well. None:
             no target is such a word.
     """
 
     cleaning: CleaningReport = field(default_factory=CleaningReport)
-    dropped: np.ndarray = field(default_factory=lambda: np.empty(0, dtype=np.int64))
+    dropped: tuple[Indices, ...] = ()
     targets: TargetSurvey = field(default_factory=TargetSurvey)
     of_words: Survey | None = None
 
@@ -37,7 +43,7 @@ class Survey:
         has_two = self.of_words or other.of_words
         return Survey(
             self.cleaning.merge(other.cleaning),
-            np.union1d(self.dropped, other.dropped),
+            self.dropped + other.dropped,
             self.targets.merge(other.targets),
             (self.of_words or self).merge(other.of_words or other) if has_two else None,
         )
@@ -61,7 +67,7 @@ def survey(share: Share, missing: Missing) -> Survey:
     if (source.has_real_targets or source.labels is not None) and not source.has_gaps:
         return known
     look = _look_at_all if source.has_gaps else _look_at_targets
-    return merge_surveys([known, *(look(share, rows, missing) for rows in share.chunks(share.rows))])
+    return merge_surveys(chain([known], (look(share, rows, missing) for rows in share.chunks(share.rows))))
 
 
 def merge_surveys(parts: Iterable[Survey]) -> Survey:
@@ -69,20 +75,26 @@ def merge_surveys(parts: Iterable[Survey]) -> Survey:
     return functools.reduce(Survey.merge, parts, Survey())
 
 
-def moments(share: Share, rows: Indices, shape: tuple[int, ...]) -> Moments:
+def measured_rows(rows: Rows, seed: int, order: SampleOrder) -> Rows:
+    """The training rows for mean and deviation: all, or runs of neighbours that are spread evenly over them."""
+    if order == "sorted" or len(rows) <= MOST_MEASURED:
+        return rows
+    run = RowRange(0, MOST_MEASURED // _NUM_RUNS)
+    return RowsAt(rows, TiledRows(run, len(rows) // _NUM_RUNS, _NUM_RUNS, seed, RowRange(0, 0)))
+
+
+def moments(share: Share, rows: Rows, shape: tuple[int, ...]) -> Moments:
     """Moments of the ascending `rows` that belong to this rank's share, for each position of a sample of `shape`."""
-    mine = np.intersect1d(share.rows, rows, assume_unique=True)
-    parts = (share.read(chunk)[0].reshape(len(chunk), *shape) for chunk in share.chunks(mine))
+    parts = (share.read(chunk)[0].reshape(len(chunk), *shape) for chunk in share.chunks(share.own(rows)))
     return merge_all((Moments.of(part) for part in parts), shape)
 
 
-def target_moments(share: Share, rows: Indices, targets: Targets) -> Moments:
+def target_moments(share: Share, rows: Rows, targets: Targets) -> Moments:
     """Moments of the target values in the ascending `rows` that belong to this rank's share: for each output, or for
     fields over all positions together.
     """
     exact = replace(targets, dtype=np.dtype(np.float64))
-    mine = np.intersect1d(share.rows, rows, assume_unique=True)
-    parts = (Moments.of(exact.encode(share.read_targets(chunk))) for chunk in share.chunks(mine))
+    parts = (Moments.of(exact.encode(share.read_targets(chunk))) for chunk in share.chunks(share.own(rows)))
     found = merge_all(parts, (targets.outputs,))
     return found.pooled((0,)) if share.read_targets(rows[:0]).ndim > 2 else found
 
@@ -92,7 +104,9 @@ def _look_at_all(share: Share, rows: Indices, missing: Missing) -> Survey:
 
     def look(checked: np.ndarray) -> Survey:
         report, dropped = clean(rows, inputs, checked, missing)
-        return Survey(report, dropped, TargetSurvey.of(targets[~np.isin(rows, dropped)], share.of_classes))
+        if not len(dropped):
+            return Survey(report, (), TargetSurvey.of(targets, share.of_classes))
+        return Survey(report, (dropped,), TargetSurvey.of(targets[~np.isin(rows, dropped)], share.of_classes))
 
     found = look(targets)
     return replace(found, of_words=look(np.where(targets == "", "", "word"))) if may_be_words(targets) else found

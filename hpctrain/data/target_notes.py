@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from hpctrain.data.order import Indices
+from hpctrain.data.rows import Rows
 from hpctrain.data.share import Share
 from hpctrain.data.sources.csv_cells import is_missing
 from hpctrain.data.sources.names import shown
@@ -29,7 +29,7 @@ _WITH_UNIT = re.compile(r"[<>~≈]?\s*[-+\N{MINUS SIGN}]?[0-9][0-9.,]*\s*[^0-9]+
 
 
 def notes_on_targets(
-    share: Share, train_rows: Indices, num_samples: int, targets: Targets, predicts: str, is_normalized: bool
+    share: Share, train_rows: Rows, num_samples: int, targets: Targets, predicts: str, is_normalized: bool
 ) -> list[str]:
     """Notes on the classes of all `num_samples` training and test samples, or on the first values of this rank."""
     if targets.classes is None:
@@ -76,9 +76,9 @@ def _on_words(words: list[str], num_samples: int) -> list[str]:
     return notes
 
 
-def _on_values(share: Share, train_rows: Indices, targets: Targets, predicts: str, is_normalized: bool) -> list[str]:
+def _on_values(share: Share, train_rows: Rows, targets: Targets, predicts: str, is_normalized: bool) -> list[str]:
     num_checked = max(1, min(FIRST_TARGETS, _MOST_VALUES // max(targets.outputs, 1)))
-    first = np.intersect1d(share.rows, train_rows, assume_unique=True)[:num_checked]
+    first = share.own(train_rows)[:num_checked]
     values = replace(targets, dtype=np.dtype(np.float64)).encode(share.read_targets(first))
     distinct = np.unique(values)
     notes = []

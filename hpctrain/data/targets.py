@@ -20,6 +20,7 @@ from hpctrain.errors import DataError
 
 _WHOLE_NUMBER = re.compile(r"[+-]?[0-9]+")
 _UNPADDED_NUMBER = re.compile(r"[+-]?(0|[1-9][0-9]*)")
+_FIRST_LOOK = 2**14
 _MOST_DIGITS = 18  # of an integer that a program may have written with a decimal point
 _NUMBER = re.compile(
     r"\s*[+-]?(([0-9]+\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|inf(inity)?|nan)\s*", re.ASCII | re.IGNORECASE
@@ -49,7 +50,7 @@ class TargetSurvey:
         """
         if targets.dtype.kind == "f":
             return cls(has_reals=True)
-        distinct = np.unique(targets)
+        distinct = _distinct(targets)
         if targets.dtype.kind != "U":
             fits = distinct.dtype != np.uint64 or not len(distinct) or distinct[-1] < 2**63
             return cls(False, distinct.astype(np.int64 if fits else np.str_))
@@ -212,6 +213,15 @@ def spellings(words: Iterable[str]) -> str:
     look_alike = len({normalize("NFC", word) for word in groups[0]}) < len(groups[0])
     shown = " and ".join(map(ascii if look_alike else repr, groups[0]))
     return f"{shown}, and {len(groups) - 1} more" if len(groups) > 1 else shown
+
+
+def _distinct(labels: np.ndarray) -> np.ndarray:
+    """As `np.unique`, but without sorting all labels if some of them already show every integer in their range."""
+    if labels.dtype.kind in "bui" and len(labels) > _FIRST_LOOK:
+        some: np.ndarray = np.unique(labels[:_FIRST_LOOK])
+        if len(some) == int(labels.max()) - int(labels.min()) + 1:
+            return some
+    return np.unique(labels)
 
 
 def _is_real(text: str) -> bool:

@@ -32,7 +32,7 @@ _SOURCES_BY_ENDING = {
     ".jsonl": "jsonl",
 }
 _REPLACED_BY_TASK = (
-    *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "workers", "prefetch", "changed")),
+    *(f"data.{key}" for key in Data.model_fields if key not in ("shuffle", "order", "workers", "prefetch", "changed")),
     *(f"model.{key}" for key in Model.model_fields),
     *("training.loss", "training.label_smoothing", "training.class_weights"),
 )

@@ -114,6 +114,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     if loss == "reconstruction" or (is_autoencoder and loss == "auto"):
         values["data.labelled"] = True
+    if "data.source" in settings:
+        values["data.order"] = "sorted"
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:

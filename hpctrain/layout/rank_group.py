@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from hpctrain.errors import HpctrainError
 
 T = TypeVar("T")
+
+FAN_IN = 8
+"""Ranks whose values are merged in one node of a tree."""
 
 
 class Gather(Protocol):
@@ -18,6 +22,13 @@ class Gather(Protocol):
         """With one process: `[value]`."""
 
 
+class ReduceObjects(Protocol):
+    """`reduce_objects` of a communicator."""
+
+    def __call__(self, value: T, merge: Callable[[T, T], T], fan_in: int, /) -> T:
+        """With one process: `value`."""
+
+
 @dataclass(frozen=True)
 class RankGroup:
     """The place of this rank among those that work together."""
@@ -25,6 +36,7 @@ class RankGroup:
     rank: int
     size: int
     gather: Gather
+    reduce: ReduceObjects | None = None  # without it, every rank gathers all values to merge them
 
     def each(self, work: Callable[[], T]) -> T:
         """Run a function on every rank and return this rank's result. All ranks must call.
@@ -46,3 +58,12 @@ class RankGroup:
     def collect(self, work: Callable[[], T]) -> list[T]:
         """Run a function on every rank and return the results of all, in rank order. All ranks must call."""
         return self.gather(self.each(work))
+
+    def merged(self, work: Callable[[], T], merge: Callable[[T, T], T], fan_in: int = FAN_IN) -> T:
+        """Run a function on every rank and return the results, merged in rank order. All ranks must call."""
+        value = self.each(work)
+        return self.reduce(value, merge, fan_in) if self.reduce else functools.reduce(merge, self.gather(value))
+
+    def once(self, work: Callable[[], T]) -> T:
+        """Run a function on rank 0, and return its result or raise its error on every rank. All ranks must call."""
+        return cast(T, self.collect(lambda: None if self.rank else work())[0])

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
+from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from hpctrain.data.order import Indices, batch_of, epoch_order, num_batches
+from hpctrain.data.order import DrawBatch, SampleOrder, batch_of, epoch_order, ids_at, num_batches
+from hpctrain.data.rows import RowRange
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
@@ -79,6 +81,8 @@ class IndexedSource:
     seed: int
     shuffle: bool
     drop_last: bool
+    order: SampleOrder = "auto"
+    draw: DrawBatch | None = None
 
     @property
     def description(self) -> str:
@@ -95,13 +99,18 @@ class IndexedSource:
         """They need no state."""
         from hpctrain.run.torch_reader import SampleRequest
 
-        order = epoch_order(self.num_samples, self.seed, epoch) if self.shuffle else np.arange(self.num_samples)
-        numbers = range(start, self.length)
+        length, numbers = self.num_samples, range(start, self.length)
+        is_shuffled = self.shuffle and not self.draw
+        order = epoch_order(length, self.seed, epoch, self.order) if is_shuffled else RowRange(0, length)
 
-        def request(number: int) -> SampleRequest:
-            ids: Indices = batch_of(order, self.batch_size, number)
-            return SampleRequest([own if len(own := replica.part(ids)) else ids[:1]], epoch)
+        def part(number: int) -> tuple[SampleRequest, int, int]:
+            ids = self.draw(epoch, number) if self.draw else order
+            batch = range(len(ids)) if self.draw else batch_of(length, self.batch_size, number)
+            own = replica.part(batch)
+            read = ids_at(ids, own or batch[:1]) if batch else np.zeros(1, np.int64)
+            return SampleRequest([read], epoch), len(own), len(batch)
 
-        for number, (data,) in zip(numbers, self.reader.read(map(request, numbers)), strict=True):
-            ids = batch_of(order, self.batch_size, number)
-            yield LoadedBatch(data, len(replica.part(ids)), len(ids), number == numbers[-1])
+        ahead, current = tee(map(part, numbers))  # workers read ahead
+        results = self.reader.read(request for request, _, _ in ahead)
+        for number, (_, num_own, global_size), (data,) in zip(numbers, current, results, strict=True):
+            yield LoadedBatch(data, num_own, global_size, number == numbers[-1])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +28,8 @@ class RunLoader:
     """
 
     def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int) -> None:
-        self._loop, self.source = loop, source
+        self._loop = loop
+        self.source = replace(source, order=loop.position.order) if isinstance(source, IndexedSource) else source
         self.dataset, self.batch_size = dataset, batch_size
         self.index, self.global_size, self.is_last, self._is_filler = -1, 0, False, False
 

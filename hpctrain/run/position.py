@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from hpctrain.data.order import SampleOrder
 from hpctrain.errors import SettingsError
 from hpctrain.run.batch_source import LoadedBatch
 
@@ -60,11 +61,13 @@ class LoopPosition:
         epoch: the current one; after the last, their number.
         is_inside: whether the script is in `run.epochs`.
         passes: those of this epoch, and earlier ones that are still open.
+        order: of the samples of all loaders; a run keeps the one that it began with.
     """
 
     def __init__(self) -> None:
         self.phase = self.epoch = 0
         self.is_inside = False
+        self.order: SampleOrder = "auto"
         self.passes: list[LoaderPass] = []
         self._counts: Counter[str] = Counter()  # of the passes of this epoch, by source
         self._target: Mapping[str, Any] | None = None  # the position of the checkpoint, until the script is there
@@ -83,13 +86,14 @@ class LoopPosition:
             "phase": self.phase,
             "epoch": self.epoch,
             "is_inside": self.is_inside,
+            "order": self.order,
             "counts": dict(self._counts),
             "passes": [{key: getattr(one, key) for key in _SAVED} for one in kept if one.source in trained],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At the start of the script."""
-        self._target = state
+        self._target, self.order = state, state.get("order", "sorted")
         self._arrive()
 
     def _arrive(self) -> None:

@@ -102,6 +102,7 @@ class BuiltInTask:
             batch_size=batch_size,
             seed=job.run.seed,
             shuffle=job.data.shuffle,
+            order=job.data.order,
             prefetch=job.data.prefetch,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             defer_errors=is_remote,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from hpctrain.collectives.group import Group
+from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.open import OpenedData, open_data
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
@@ -38,40 +39,47 @@ class JobData:
         for axis in ("pipeline", "tensor", "domain"):
             place = place * mesh.axes[axis] + at[axis]
         replicas = world.comm.split(place, at["data"] * mesh.axes["experts"] + at["experts"])
-        readers = RankGroup(replicas.rank, replicas.size, replicas.gather_objects)
-        everybody, room = RankGroup(world.rank, world.size, world.comm.gather_objects), Room.here(world.local_size)
+        everyone = world.comm.split(0)  # for messages of its own
+        readers, everybody = (
+            RankGroup(comm.rank, comm.size, comm.gather_objects, partial(reduce_objects, comm))
+            for comm in (replicas, everyone)
+        )
+        room = Room.here(world.local_size)
         try:
             with retries.in_use():
-                data = everybody.each(lambda: self._open_staged(staged, readers, room))
+                data = everybody.each(lambda: self._open_staged(staged, readers, everybody, room))
         except StoreUnavailableError as error:
             error.is_everywhere = True
             raise
         replicas.close()
+        everyone.close()
         return data
 
     def open_alone(self) -> OpenedData:
         """As one process reads them."""
-        return self._as_learned(self._open(self.settings, RankGroup(0, 1, lambda value: [value]), Room.here(1)))
+        alone = RankGroup(0, 1, lambda value: [value])
+        return self._as_learned(self._open(self.settings, alone, alone, Room.here(1)))
 
-    def _open_staged(self, staged: StagedCopies, ranks: RankGroup, room: Room) -> OpenedData:
+    def _open_staged(self, staged: StagedCopies, ranks: RankGroup, world: RankGroup, room: Room) -> OpenedData:
         """Messages name the original files."""
         try:
-            data = self._as_learned(self._open(staged.data(self.settings), ranks, room))
+            data = self._as_learned(self._open(staged.data(self.settings), ranks, world, room))
         except DataError as error:
             raise DataError(staged.original(str(error))) from error
         return replace(data, summary=staged.original(data.summary), report=tuple(map(staged.original, data.report)))
 
-    def _open(self, settings: Data, ranks: RankGroup, room: Room) -> OpenedData:
-        """For reproducible training each rank opens all alone, because means over ranks are rounded differently."""
+    def _open(self, settings: Data, ranks: RankGroup, world: RankGroup, room: Room) -> OpenedData:
+        """For reproducible training each rank reads all alone, because means over ranks are rounded differently."""
         open_as = partial(
             open_data,
             dtype=self.training.dtype,
             predicts=self.predicts,
             for_images=self.sees_images,
             free_bytes=room.rank_bytes,
+            world=world,
         )
         if not self.training.reproducible:
-            return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather)
+            return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)
         everything = settings.model_copy(update={"partition": "batch"})
         data = ranks.each(lambda: open_as(everything, rank=0, size=1, gather=lambda value: [value]))
         for rank, summary in enumerate(ranks.gather(data.summary)):

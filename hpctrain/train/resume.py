@@ -58,6 +58,14 @@ def first_release_settings(
     return ranks.collect(lambda: {} if comm.rank else adapted())[0]  # only one rank reads the files
 
 
+def with_order_of(data: Data, checkpoint: Checkpoint) -> Data:
+    """The settings with the order that the run began with, also if its record is gone. Raises SettingsError."""
+    order = checkpoint.state.get("order", "sorted")
+    if "order" in data.model_fields_set:
+        _check_position({"data.order": order}, {"data.order": data.order})
+    return data.model_copy(update={"order": order})
+
+
 def _is_of_first_release(checkpoint: Checkpoint) -> bool:
     return "data" not in checkpoint.state  # the fingerprint
 
@@ -93,7 +101,7 @@ def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_sa
     trained with.
     """
     position = seed, batch_size, num_samples, data.shuffle, data.split_seed, data.test_fraction, optimizer
-    return {**dict(zip(_POSITION, position, strict=True)), **_prepared_by(data)}
+    return {**dict(zip(_POSITION, position, strict=True)), "order": data.order, **_prepared_by(data)}
 
 
 def _prepared_by(data: Data) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from hpctrain.run_dir.continued_job import LoadedJob
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.initial_weights import load_initial_weights
-from hpctrain.train.resume import first_release_settings, resume
+from hpctrain.train.resume import first_release_settings, resume, with_order_of
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 
@@ -59,6 +59,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     asked, checkpoint = loaded.job, run.checkpoint
     notes = (*loaded.notes, *notes_on_unused(asked))
     if checkpoint is not None:
+        asked = asked.model_copy(update={"data": with_order_of(asked.data, checkpoint)})
         adapted = first_release_settings(asked.data, asked.optimizer, loaded.record, checkpoint, run.world.comm)
         asked = asked.model_copy(update=adapted)
     run.startup.end("resume")

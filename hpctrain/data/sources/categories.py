@@ -12,6 +12,7 @@ import numpy as np
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
 from hpctrain.data.partition import by_range
+from hpctrain.data.rows import chunks_of
 from hpctrain.data.sources.csv_cells import is_missing, is_word, number
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source
@@ -79,8 +80,10 @@ class Categories(Source):
 
 def with_categories(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup) -> list[Source]:
     """The sources with these columns as categories; the words of all sources are combined. All ranks must call."""
-    parts = ranks.collect(lambda: _distinct(sources, names, ranks))
-    words = {name: np.array(sorted(set().union(*(part[name] for part in parts)))) for name in names}
+    found = ranks.merged(
+        lambda: _distinct(sources, names, ranks), lambda one, other: {name: one[name] | other[name] for name in names}
+    )
+    words = {name: np.array(sorted(found[name])) for name in names}
     return [Categories(source, words) for source in sources]
 
 
@@ -124,9 +127,8 @@ def _distinct(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup)
     found: dict[str, set[str]] = {name: set() for name in names}
     step = max(_CELLS_AT_ONCE // len(names), 1)
     for source in sources:
-        rows = by_range(len(source), ranks.size, ranks.rank)
-        for start in range(0, len(rows), step):
-            columns = _read_words(source, rows[start : start + step])
+        for rows in chunks_of(by_range(len(source), ranks.size, ranks.rank), step):
+            columns = _read_words(source, rows)
             for name, column in zip(names, columns, strict=True):
                 found[name].update(column.tolist())
     return found

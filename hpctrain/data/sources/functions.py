@@ -14,7 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.data.order import Indices
+from hpctrain.data.order import Indices, SampleOrder
+from hpctrain.data.rows import Rows
 from hpctrain.data.sources.source import Source, SourceOptions, without_names
 from hpctrain.data.sources.stdlib import held_out_files, library_files
 from hpctrain.errors import DataError
@@ -64,8 +65,9 @@ class Functions(Source):
             sample[: len(self._trees[row])] = self._trees[row]
         return padded, self._targets[rows]
 
-    def split(self, rows: Indices, fraction: float, seed: int) -> tuple[Indices, Indices]:
+    def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Holds out complete files, like the text of the library."""
+        rows = rows[:]
         is_held_out = held_out_files(self._names, self._lengths, fraction, seed)[rows]
         return rows[~is_held_out], rows[is_held_out]
 

@@ -11,7 +11,8 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.data.clean import TARGET
-from hpctrain.data.order import Indices, hold_out
+from hpctrain.data.order import Indices, SampleOrder, hold_out
+from hpctrain.data.rows import Rows, RowsAt
 from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.errors import DataError, EnvironmentProblem
 
@@ -134,12 +135,12 @@ class Source(ABC):
         """Only the targets, as returned by `read`, for sources where that is faster."""
         return self.read(rows)[1]
 
-    def split(self, rows: Indices, fraction: float, seed: int) -> tuple[Indices, Indices]:
+    def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Divide ascending rows into training rows and test rows: about `fraction` of them for testing, selected by
         the seed.
         """
-        train, test = hold_out(len(rows), fraction, seed)
-        return rows[train], rows[test]
+        train, test = hold_out(len(rows), fraction, seed, order)
+        return RowsAt(rows, train), RowsAt(rows, test)
 
     def where(self, row: int, position: int | None = None) -> str:
         """A description, for messages, of a sample and the flat `position` in its inputs, or `TARGET`."""

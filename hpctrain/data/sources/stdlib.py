@@ -17,7 +17,8 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.arrays.keyed_random import name_key
-from hpctrain.data.order import Indices
+from hpctrain.data.order import SampleOrder
+from hpctrain.data.rows import Rows
 from hpctrain.data.sources.source import SourceOptions, without_names
 from hpctrain.data.sources.text import Text
 from hpctrain.errors import DataError
@@ -36,11 +37,12 @@ class Stdlib(Text):
         version = platform.python_version()
         super().__init__(f"standard library of Python {version}", [folder / name for name in self._names], context)
 
-    def split(self, rows: Indices, fraction: float, seed: int) -> tuple[Indices, Indices]:
+    def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Test files are selected by a hash of their names, independent of the other files.
 
         About this fraction of the files is used for testing, at least one of them, but never all.
         """
+        rows = rows[:]
         is_held_out = held_out_files(self._names, np.diff(self._bounds), fraction, seed)[rows]
         return rows[~is_held_out], rows[is_held_out]
 

@@ -148,6 +148,11 @@ class Data(Section):
     shuffle: bool = Field(
         True, description="use a new order of the samples in each epoch, the same at every world size"
     )
+    order: Literal["auto", "sorted"] = Field(
+        "auto",
+        description="how more than 1,048,576 samples are shuffled and held out. auto: by keyed bijections, in constant "
+        "memory; sorted: like fewer, with 30 bytes for each sample on every rank. A continued run keeps its order",
+    )
     changed: Literal["refuse", "accept"] = Field(
         "refuse",
         description="what to do if a continued run (run.resume) finds other data than before; accept: continue, "

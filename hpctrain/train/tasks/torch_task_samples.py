@@ -36,10 +36,6 @@ class TaskSamples:
         """The words before "samples"."""
         return f"{self.length:,}"
 
-    def mine(self, ids: Indices, share: slice) -> Indices:
-        """The `share` of a global batch."""
-        return ids[share]
-
     def batch(self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0) -> TaskBatch:
         """Read these samples now, as one micro-batch."""
         (data,) = self.reader.read_here(SampleRequest([ids], epoch)) if len(ids) else (None,)

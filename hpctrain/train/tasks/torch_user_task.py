@@ -114,6 +114,7 @@ class UserTask:
             batch_size=batch_size,
             seed=run.seed,
             shuffle=job.data.shuffle,
+            order=job.data.order,
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             num_micro_batches=plan.accumulation.num_micro_batches,
         )

@@ -25,7 +25,7 @@ TARGETS = np.array([0.5, 1, np.nan, np.inf, 2])
 )
 @pytest.mark.parametrize("ranks", [1, 2, 3, 9])
 def test_reports_of_parts_merge(missing: Any, rows_out: list[int], imputed: int, ranks: int) -> None:
-    parts = [by_range(5, ranks, rank) for rank in range(ranks)]
+    parts = [by_range(5, ranks, rank)[:] for rank in range(ranks)]
     found = [clean(rows, INPUTS[rows], TARGETS[rows], missing) for rows in parts]
     report = reduce(CleaningReport.merge, (report for report, _ in reversed(found)), CleaningReport())
     assert report == CleaningReport(5, 3, 2, 3, len(rows_out), imputed, (1, 0))

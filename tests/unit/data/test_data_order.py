@@ -45,7 +45,7 @@ def test_every_position_gets_every_sample_about_equally_often() -> None:
 def test_batches_cover_the_order(length: int, batch_size: int) -> None:
     order = epoch_order(length, 0, 0)
     count = num_batches(length, batch_size)
-    batches = [batch_of(order, batch_size, index) for index in range(count)]
+    batches = [order[batch_of(length, batch_size, index)] for index in range(count)]
     assert all(len(batch) == batch_size for batch in batches[:-1])
     np.testing.assert_array_equal(np.concatenate([np.empty(0, np.int64), *batches]), order)
     spread = [interleaved_batch(length, batch_size, index) for index in range(count)]

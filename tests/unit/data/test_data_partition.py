@@ -22,7 +22,7 @@ def check(parts: list[np.ndarray], length: int) -> None:
 
 @given(lengths, ranks)
 def test_range_is_contiguous_and_even(length: int, size: int) -> None:
-    parts = [by_range(length, size, rank) for rank in range(size)]
+    parts = [by_range(length, size, rank)[:] for rank in range(size)]
     check(parts, length)
     np.testing.assert_array_equal(np.concatenate(parts), np.arange(length))
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
@@ -59,7 +59,7 @@ def test_hash_spreads_samples_and_depends_on_the_seed() -> None:
 
 @given(st.lists(st.integers(0, 40), max_size=30), ranks)
 def test_units_are_never_cut(units: list[int], size: int) -> None:
-    parts = [by_units(units, size, rank) for rank in range(size)]
+    parts = [by_units(units, size, rank)[:] for rank in range(size)]
     total = sum(units)
     check(parts, total)
     np.testing.assert_array_equal(np.concatenate(parts), np.arange(total))

@@ -23,7 +23,7 @@ def exact(values: np.ndarray) -> tuple[float, float]:
 
 def cut(samples: np.ndarray, how: str, ranks: int) -> list[Moments]:
     rows = {
-        "range": lambda rank: by_range(len(samples), ranks, rank),
+        "range": lambda rank: by_range(len(samples), ranks, rank)[:],
         "random": lambda rank: by_random(len(samples), ranks, rank, 3),
         "hash": lambda rank: by_hash(len(samples), ranks, rank, 3),
     }[how]
