@@ -21,7 +21,7 @@ from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
 from hpctrain.data.share import Partition, Share
 from hpctrain.data.sources.categories import with_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
-from hpctrain.data.sources.kinds import open_source
+from hpctrain.data.sources.kinds import open_source, open_together
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.data.statistics import Moments, merge_all
@@ -185,14 +185,14 @@ def _options(settings: Data, predicts: str) -> SourceOptions:
 def _open(settings: Data, ranks: RankGroup, for_images: bool, predicts: str) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
     options = _options(settings, predicts)
-    sources = [ranks.each(lambda: open_source(settings.source, options))]
+    sources = [open_together(settings.source, options, ranks)]
     categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):
         features, target = sources[0].columns or (options.features, options.target)
         target = target or options.target
         test_options = replace(options, path=path, role="test", features=features, target=target, categories=categories)
         test_options = replace(test_options, number_format=sources[0].number_format)
-        sources.append(ranks.each(lambda: open_source(settings.source, test_options)))
+        sources.append(open_together(settings.source, test_options, ranks))
     for source in sources:
         _check_same(source, ranks)
         if not len(source):
@@ -263,7 +263,6 @@ def _check_same(source: Source, ranks: RankGroup) -> None:
         (len(source), f"{len(source):,} samples of {source.name}"),
         (source.input_shape, f"{source.name} with samples of shape {list(source.input_shape)}"),
         (crc32(repr(columns).encode()), f"{source.name} with the columns {shown(columns)}"),
-        (crc32(repr(source.units).encode()), f"{source.name} in row groups of {shown([*map(str, source.units)])}"),
     )
     of_first = ranks.once(lambda: facts)
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.files import Place, mapped, reading
+from hpctrain.data.sources.files import Place, mapped, reading, release_pages
 from hpctrain.data.sources.names import Names, Selection, choose_columns, choose_target, shown, usual_target
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import Role, Source, SourceOptions, no_targets
@@ -20,6 +20,7 @@ from hpctrain.errors import DataError
 
 _VALIDATION = ("_val", "_valid", "_validation", "_dev")
 _FEW_ARRAYS = 12
+_MANY_ROWS = 2**12
 
 
 class RowArray(Protocol):
@@ -75,6 +76,16 @@ def rows_at(
     if order == "F":
         raise ValueError("it is stored in column order, but rows are read: save np.ascontiguousarray of it")
     return RemoteRows(path, offset, shape, dtype)
+
+
+def _take(array: RowArray, rows: Indices) -> np.ndarray:
+    """`array[rows]`. Many ascending rows are part of a pass over the file, which would otherwise stay resident."""
+    if not isinstance(array, np.ndarray) or len(rows) < _MANY_ROWS or not (rows[1:] > rows[:-1]).all():
+        return array[rows]
+    span = array[rows[0] : rows[-1] + 1]
+    taken: np.ndarray = span.copy() if len(span) == len(rows) and span.flags.c_contiguous else array[rows]
+    release_pages(span)
+    return taken
 
 
 def _check_length(expected: int, found: int) -> None:
@@ -144,7 +155,7 @@ class ArraySource(Source):
         """Samples at these rows; features of different dtypes are converted to a common one that represents all
         exactly.
         """
-        parts = [array[rows] for array in self._features.values()]
+        parts = [_take(array, rows) for array in self._features.values()]
         if len(parts) > 1:
             flat = [part.reshape(len(rows), width) for part, width in zip(parts, self._widths, strict=True)]
             parts = [np.concatenate(flat, axis=1)]
@@ -154,7 +165,7 @@ class ArraySource(Source):
         """Targets at these rows."""
         if self._target is None:
             return no_targets(rows)
-        targets = np.asarray(self._target[rows])
+        targets = np.asarray(_take(self._target, rows))
         if targets.dtype.kind == "S":
             with reading(f'{self.name}: the text of array "{self._target_name}"'):
                 targets = np.char.decode(targets, "utf-8")

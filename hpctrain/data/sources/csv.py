@@ -9,23 +9,27 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import lru_cache, partial
 
 import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
+from hpctrain.data.sources.catalog import Catalog, PackedList
 from hpctrain.data.sources.csv_cells import is_missing, is_word
 from hpctrain.data.sources.csv_content import read_content
 from hpctrain.data.sources.csv_head import count_titles, find_delimiter, has_names, is_second_header, usual_width
 from hpctrain.data.sources.csv_index import CsvIndex, without_lines
 from hpctrain.data.sources.csv_numbers import NumberFormat, as_plain, is_ambiguous
 from hpctrain.data.sources.files import (
+    FileList,
     Place,
     existing,
     files_found,
     left_out_files,
     num_bytes,
     parts_below,
+    reading,
     visible_files,
 )
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, shown
@@ -64,12 +68,12 @@ class Csv(Source):
     def __init__(self, options: SourceOptions, path: Place) -> None:
         self.name = str(path)
         csv.field_size_limit(sys.maxsize)  # long texts are allowed
-        content = read_content(path, options.encoding)
+        content = read_content(path, options.encoding, options.catalog)
         text, self.encoding = without_lines(content.text, options.skip_lines), content.encoding
         lines = text[:_HEAD_BYTES].tobytes().decode(self.encoding, "replace").replace("\r", "").split("\n")
         excels = _EXCELS_DELIMITER.fullmatch(lines[0])
         self._delimiter = options.delimiter or (excels[1] if excels else find_delimiter(lines[:_HEAD_RECORDS]))
-        self._index = CsvIndex.of(text, self._delimiter, self.name, options.skip_lines)
+        self._index = CsvIndex(text, self._delimiter, self.name, options.skip_lines, options.catalog)
         self._first = int(excels is not None)  # the record that holds sample 0, once the head has been read
         if len(self._index) <= self._first:
             below = f" below line {options.skip_lines:,} (data.skip_lines)" if options.skip_lines else ""
@@ -84,7 +88,11 @@ class Csv(Source):
         self._has_numeric_target = self._target is not None and _share_of_numbers(head, self._target) == 1
         self.input_shape = (len(chosen.features),)
         facts += [*[f'the target is "{chosen.target}"'] * bool(chosen.target), *left_out(index, chosen)]
-        facts += [*self._find_number_format(options, head), *self._on_totals(), *chosen.notes]
+        facts += [
+            *self._find_number_format(options, head),
+            *options.catalog.get("totals", self._on_totals),
+            *chosen.notes,
+        ]
         self.notes = (*content.notes, f"{path}: {'; '.join(facts)}")
 
     def __len__(self) -> int:
@@ -140,7 +148,8 @@ class Csv(Source):
         cells = dict.fromkeys(record[place] for record in head for place in places)
         found, usual = NumberFormat.shown_by(cells), options.number_format
         if found is None and self._delimiter != ",":  # the first numbers may all be whole
-            later = self._whole(self._index.containing(",", self._first + len(head), len(head)))
+            with_commas = partial(self._index.containing, ",", self._first + len(head), len(head))
+            later = self._whole(options.catalog.get("commas", with_commas))
             found = NumberFormat.shown_by(record[place] for record in later for place in places)
         if found and usual and found.decimal == usual.decimal and usual.is_grouped:
             found = usual
@@ -180,7 +189,8 @@ class Csv(Source):
         is_named = has_header and "".join(first[self._width - 1 :]).strip()
         ends_empty = len(below) > 0 and not any(cells[-1].strip() for cells in below if len(cells) == self._width)
         # A separator at the end of each line ends the last value, and does not start another one.
-        is_closed = ends_empty and not is_named and self._index.all_end_with(self._delimiter, self._first + has_header)
+        all_end = partial(self._index.all_end_with, self._delimiter, self._first + has_header)
+        is_closed = ends_empty and not is_named and options.catalog.get("closed", all_end)
         count = self._width - is_closed
         if not has_header:
             return [*map(str, range(count))], [*facts, "no header, columns are called by their numbers from 0"]
@@ -317,43 +327,44 @@ class CsvFolder(Source):
 
     def __init__(self, options: SourceOptions, root: Place) -> None:
         self.name = str(root)
-        files = visible_files(root)
-        tables = [path for path in files if _IN_FOLDERS.fullmatch(path.name)]
-        chosen = [path for path in tables if num_bytes(path)]
-        if not chosen:
-            raise DataError(
-                f"{root} contains no CSV files with any text (*.csv, *.tsv or part-*); {files_found(files)}"
-            )
-        if named := next((part for path in chosen for part in parts_below(root, path)[:-1] if "=" in part), ""):
-            raise DataError(
-                f'{root}: "{named}" is a folder for a value of a column, which is only read with '
-                'data.source = "parquet": write the table as Parquet'
-            )
-        longest = max(chosen, key=num_bytes)  # shows best whether files have a header
-        pattern = Csv(options, longest)
+        catalog = options.catalog
+        entries, longest, on_others = catalog.get("files", lambda: _list_tables(root))
+        paths = FileList(root, entries)
+
+        def opened(options: SourceOptions, number: int) -> Csv:
+            with reading(str(paths[number])):
+                return Csv(replace(options, catalog=catalog.get(f"file {number}", Catalog)), paths[number])
+
+        pattern = self._pattern = opened(options, longest)  # shows best whether files have a header
         features, target = self.columns = pattern.columns
-        self.words, self.number_format = pattern.words, pattern.number_format
+        self.words, self.number_format, self.input_shape = pattern.words, pattern.number_format, pattern.input_shape
         same = replace(options, features=features, target=target or options.target, header=pattern.has_header)
         same = replace(same, number_format=pattern.number_format)
-        self._files = [pattern if path is longest else Csv(same, path) for path in chosen]
-        for file in self._files:
+        # A rank opens only the files that it reads, and in their order.
+        self._file = lru_cache(1)(lambda number: pattern if number == longest else opened(same, number))
+        self._bounds, notes = catalog.get("lengths", lambda: self._look_at_all(len(paths)))
+        self.notes = (f"{root}: {len(paths):,} CSV files", *notes, *on_others)
+
+    def _look_at_all(self, num_files: int) -> tuple[Indices, list[str]]:
+        """The bounds of the files' samples, and the notes of one file for each encoding and decimal mark."""
+        pattern, lengths, examples = self._pattern, [], {}
+        for file in map(self._file, range(num_files)):
             if {*file.names} != {*pattern.names}:
                 raise DataError(
                     f"{file.name} has the columns {shown(file.names)}, but {pattern.name} has "
                     f"{shown(pattern.names)}: all files of a folder need the same columns"
                 )
-        self.input_shape = pattern.input_shape
-        self._bounds = bounds_of([len(file) for file in self._files])
-        examples = {(file.encoding, file.number_format.decimal): file for file in (*self._files, pattern)}
-        notes = [note for file in examples.values() for note in file.notes]
-        self.notes = (f"{root}: {len(chosen):,} CSV files", *notes, *left_out_files(root, files, tables))
+            lengths.append(len(file))
+            examples[file.encoding, file.number_format.decimal] = file.notes
+        examples[pattern.encoding, pattern.number_format.decimal] = pattern.notes
+        return bounds_of(lengths), [note for notes in examples.values() for note in notes]
 
     def __len__(self) -> int:
         return int(self._bounds[-1])
 
     def read(self, rows: Indices) -> tuple[np.ndarray, np.ndarray]:
         """Samples at these ascending rows, from their files."""
-        read = [self._files[file].read(local) for file, _, local in by_piece(rows, self._bounds)]
+        read = [self._file(file).read(local) for file, _, local in by_piece(rows, self._bounds)]
         inputs = [np.empty((0, *self.input_shape)), *(its for its, _ in read)]
         if not self.columns[1]:
             return np.concatenate(inputs), no_targets(rows)
@@ -361,23 +372,39 @@ class CsvFolder(Source):
 
     def read_words(self, rows: Indices, names: Sequence[str]) -> np.ndarray:
         """(n, names) cells of these columns at these ascending rows, empty for missing values."""
-        words = [self._files[file].read_words(local, names) for file, _, local in by_piece(rows, self._bounds)]
+        words = [self._file(file).read_words(local, names) for file, _, local in by_piece(rows, self._bounds)]
         return np.concatenate([np.empty((0, len(names)), np.str_), *words])
 
     def where(self, row: int, position: int | None = None) -> str:
         """The file, the line in it, and the column."""
         file, _, (local,) = next(by_piece(np.array([row]), self._bounds))
-        return self._files[file].where(int(local), position)
+        return self._file(file).where(int(local), position)
 
     def position_name(self, position: int) -> str:
         """The column."""
-        return self._files[0].position_name(position)
+        return self._pattern.position_name(position)
 
 
 def open_source(options: SourceOptions) -> Source:
     """A CSV file, separated by commas, semicolons, tabs or bars, or a folder of them."""
     path = existing(options.path, "a CSV file or a folder of them")
     return Csv(options, path) if path.is_file() else CsvFolder(options, path)
+
+
+def _list_tables(root: Place) -> tuple[PackedList, int, tuple[str, ...]]:
+    """The CSV files of a folder, the number of the longest, and a note on other files."""
+    files = visible_files(root)
+    tables = [path for path in files if _IN_FOLDERS.fullmatch(path.name)]
+    chosen = [path for path in tables if num_bytes(path)]
+    if not chosen:
+        raise DataError(f"{root} contains no CSV files with any text (*.csv, *.tsv or part-*); {files_found(files)}")
+    if named := next((part for path in chosen for part in parts_below(root, path)[:-1] if "=" in part), ""):
+        raise DataError(
+            f'{root}: "{named}" is a folder for a value of a column, which is only read with '
+            'data.source = "parquet": write the table as Parquet'
+        )
+    longest = chosen.index(max(chosen, key=num_bytes))
+    return FileList.entries_of(root, chosen), longest, left_out_files(root, files, tables)
 
 
 def _names(header: list[str], name: str) -> list[str]:

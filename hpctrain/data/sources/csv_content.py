@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from hpctrain.data.sources.catalog import Catalog, note_progress
 from hpctrain.data.sources.csv_index import line_of
-from hpctrain.data.sources.files import Place, check_format, mapped, num_bytes, unpacked
+from hpctrain.data.sources.files import Place, check_format, mapped, num_bytes, release_pages, unpacked
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError
 
@@ -41,7 +42,7 @@ class Content:
     notes: tuple[str, ...] = ()
 
 
-def read_content(path: Place, asked: str) -> Content:
+def read_content(path: Place, asked: str, catalog: Catalog) -> Content:
     """The text of a file in the `asked` encoding; empty: detected. A byte order mark takes precedence.
 
     Raises DataError for another format, a damaged archive, and text that is not in the encoding that it claims.
@@ -62,9 +63,9 @@ def read_content(path: Place, asked: str) -> Content:
         text = np.where(text == ord("\r"), np.uint8(ord("\n")), text)
         how.append("with lines that end in CR")
     notes = (f"{path}: {' and '.join(how)}, so every rank reads it completely into memory",) if how else ()
-    if asked or (position := _first_invalid(text)) is None:
+    if asked or (position := catalog.get("not UTF-8", lambda: _first_invalid(text))) is None:
         return Content(text, notes=notes)
-    return Content(text, "cp1252", (*notes, _as_windows_1252(text, position, path)))
+    return Content(text, "cp1252", (*notes, catalog.get("encoding", lambda: _as_windows_1252(text, position, path))))
 
 
 def _marked_encoding(head: bytes) -> str:
@@ -95,6 +96,8 @@ def _first_invalid(text: np.ndarray) -> int | None:
             start += len(block) if block.max() < 0x80 else codecs.utf_8_decode(block.data, "strict", is_last)[1]
         except UnicodeDecodeError as error:
             return start + error.start
+        release_pages(block)
+        note_progress()
     return None
 
 

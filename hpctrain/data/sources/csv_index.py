@@ -3,93 +3,145 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 import numpy as np
 
 from hpctrain.data.order import Indices
+from hpctrain.data.sources.catalog import Catalog, changed_file, note_progress
+from hpctrain.data.sources.files import release_pages
+from hpctrain.data.sources.source import by_piece
 from hpctrain.errors import DataError
 
-_BLOCK_BYTES = 4 * 2**20
+_BLOCK_BYTES = 2**20
+_LINE = re.compile(rb"[^\n]*\n|[^\n]+")
 _HEAD_BYTES = 2**20
 _LEAST_RECORDS = 20
 _NEWLINE, _RETURN, _QUOTE = b'\n\r"'
 
 
-@dataclass(frozen=True)
 class CsvIndex:
     """The records of a file, without empty ones.
 
-    Attributes:
-        content: (bytes,) uint8, the file, mapped or in memory.
-        starts, stops: (records,) int64; record k, including its line end, is `content[starts[k]:stops[k]]`.
-        skipped: lines of the file before `content`.
+    It keeps two numbers for each block of about a MiB, and searches a block again when its records are needed.
     """
 
-    content: np.ndarray
-    starts: np.ndarray
-    stops: np.ndarray
-    skipped: int = 0
-
-    @classmethod
-    def of(cls, content: np.ndarray, delimiter: str, name: str, skipped: int = 0) -> CsvIndex:
-        """Index the text of a file. A line break inside quotes (after an odd number of quotes) does not end a record.
-
-        If there are quotes that do not enclose whole values (`3" pipe`), Python's csv module finds the ends of records,
-        which is slower. Raises DataError, with `name` and the line, if a quote is not closed.
-        """
-        ends, quotes = _line_ends(content)
-        if len(quotes) and not _are_around_values(content, quotes, delimiter):
-            ends = np.fromiter(_ends_as_read(content, delimiter, name, skipped), np.int64)
-        if not len(ends) or ends[-1] < len(content):
-            ends = np.append(ends, len(content))
-        starts = np.concatenate([[0], ends[:-1]])
-        full = ends > starts
-        starts, ends = starts[full], ends[full]
-        is_blank = _are_blank(content, starts, ends, delimiter)
-        return cls(content, starts[~is_blank], ends[~is_blank], skipped)
+    def __init__(self, content: np.ndarray, delimiter: str, name: str, skipped: int, catalog: Catalog) -> None:
+        """`content`: (bytes,) uint8, the file after `skipped` lines. Raises DataError if a quote is not closed."""
+        self._content, self._delimiter, self._name, self._skipped = content, delimiter, name, skipped
+        self._latest: tuple[int, tuple[Indices, Indices, int]] | None = None
+        self._offsets, self._bounds = catalog.get("blocks", self._find_blocks)
+        if len(content) != self._offsets[-1]:
+            raise changed_file(name, f"{len(content):,} bytes of text", f"{self._offsets[-1]:,}")
 
     def __len__(self) -> int:
-        return len(self.starts)
+        return int(self._bounds[-1])
 
     def text(self, records: Indices) -> bytes:
         """The records with these ascending numbers, joined."""
-        starts, stops = self.starts[records], self.stops[records]
+        starts, stops = self._spans(records)
         if len(records) and (starts[1:] == stops[:-1]).all():
-            return self.content[starts[0] : stops[-1]].tobytes()
+            return self._content[starts[0] : stops[-1]].tobytes()
         bounds = zip(starts.tolist(), stops.tolist(), strict=True)
-        return b"".join(self.content[start:stop].tobytes() for start, stop in bounds)
+        return b"".join(self._content[start:stop].tobytes() for start, stop in bounds)
 
     def head(self, first: int, most: int) -> np.ndarray:
         """The numbers of up to `most` records from number `first` on; fewer if they are very long."""
-        stops = self.stops[first : first + most]
+        records = np.arange(first, min(first + most, len(self)))
+        _, stops = self._spans(records)
         fitting = int(np.searchsorted(stops, stops[0] + _HEAD_BYTES)) if len(stops) else 0
-        return np.arange(first, first + min(max(fitting, _LEAST_RECORDS), len(stops)))
+        return records[: max(fitting, _LEAST_RECORDS)]
 
     def containing(self, character: str, first: int, most: int) -> np.ndarray:
         """The numbers of up to `most` records with a character, from number `first` on."""
-        begin = int(self.starts[first]) if first < len(self) else len(self.content)
-        for start in range(begin, len(self.content), _BLOCK_BYTES):
-            places = np.flatnonzero(self.content[start : start + _BLOCK_BYTES] == ord(character)) + start
-            if len(places):
-                return np.unique(np.searchsorted(self.starts, places, side="right") - 1)[:most]
-        return np.empty(0, np.int64)
+        found: list[int] = []
+        for number, starts, stops in self._blocks_from(first):
+            places = np.flatnonzero(self._content[starts[0] : stops[-1]] == ord(character)) + starts[0]
+            found += (number + np.unique(starts.searchsorted(places, side="right") - 1)).tolist()
+            if len(found) >= most:
+                break
+        return np.array(found[:most], np.int64)
 
     def all_end_with(self, delimiter: str, first: int) -> bool:
         """Whether all records from number `first` on end with the delimiter, ignoring blanks and line ends."""
         blanks = np.frombuffer(b" \t\r\n".replace(delimiter.encode(), b""), np.uint8)
-        last = self.stops[first:] - 1
-        while (is_blank := np.isin(self.content[last], blanks)).any():
-            last = last - is_blank
-        return bool((self.content[last] == ord(delimiter)).all())
+        for _, _, stops in self._blocks_from(first):
+            last = stops - 1
+            while (is_blank := np.isin(self._content[last], blanks)).any():
+                last = last - is_blank
+            if (self._content[last] != ord(delimiter)).any():
+                return False
+        return True
 
     def line(self, record: int) -> int:
         """The line of the file, from 1, at which a record begins.
 
         Reads the file up to there, so use it only for messages.
         """
-        return line_of(self.content, int(self.starts[record])) + self.skipped
+        return line_of(self._content, int(self._spans(np.array([record]))[0][0])) + self._skipped
+
+    def _find_blocks(self) -> tuple[Indices, Indices]:
+        """The first byte and the first record of each block, and their totals."""
+        offsets, bounds = [0], [0]
+        while offsets[-1] < len(self._content):
+            starts, _, end = self._search(offsets[-1])
+            offsets.append(end)
+            bounds.append(bounds[-1] + len(starts))
+        return np.array(offsets), np.array(bounds)
+
+    def _spans(self, records: Indices) -> tuple[Indices, Indices]:
+        """The bytes at which records start, and stop after their line ends."""
+        starts, stops = np.empty((2, len(records)), np.int64)
+        for block, places, within in by_piece(records, self._bounds):
+            all_starts, all_stops, end = self._search(offset := int(self._offsets[block]))
+            expected = self._bounds[block + 1] - self._bounds[block], self._offsets[block + 1]
+            if (len(all_starts), end) != expected:
+                found = f"{len(all_starts):,} records from byte {offset:,} to {end:,}"
+                raise changed_file(self._name, found, f"{expected[0]:,} up to byte {expected[1]:,}")
+            starts[places], stops[places] = all_starts[within], all_stops[within]
+        return starts, stops
+
+    def _blocks_from(self, first: int) -> Iterator[tuple[int, Indices, Indices]]:
+        """The records from number `first` on, block by block: the number of the first, their starts and stops."""
+        for stop in self._bounds.tolist():
+            if first < stop:
+                yield first, *self._spans(np.arange(first, stop))
+                first = stop
+
+    def _search(self, offset: int) -> tuple[Indices, Indices, int]:
+        """Starts and stops of the records in the block that begins at this byte, and its end."""
+        if (latest := self._latest) and latest[0] == offset:
+            return latest[1]
+        note_progress()
+        ends = _ends_outside_quotes(self._content[offset:], self._delimiter)
+        stops = offset + ends if len(ends) else np.fromiter(self._ends_as_read(offset), np.int64)
+        starts = np.concatenate([[offset], stops[:-1]])
+        is_full = ~_are_blank(self._content, starts, stops, self._delimiter)
+        found = starts[is_full], stops[is_full], int(stops[-1])
+        release_pages(self._content[max(offset - _BLOCK_BYTES, 0) : offset])
+        self._latest = offset, found
+        return found
+
+    def _ends_as_read(self, offset: int) -> Iterator[int]:
+        """The ends of a block's records by Python's csv module, which is slower, but accepts `3" pipe`."""
+        read = end = offset
+
+        def lines() -> Iterator[str]:
+            nonlocal read
+            for line in _LINE.finditer(self._content.data, offset):
+                read = line.end()
+                yield str(line[0], "latin-1")
+
+        try:
+            for _ in csv.reader(lines(), delimiter=self._delimiter, skipinitialspace=True, strict=True):
+                yield (end := read)
+                if end - offset >= _BLOCK_BYTES:
+                    return
+        except csv.Error as error:
+            problem = "a quote is opened and not closed" if "end of data" in str(error) else str(error)
+            line = self._skipped + line_of(self._content, end)
+            raise DataError(f"{self._name}, line {line:,}: not readable as CSV: {problem}") from error
 
 
 def without_lines(content: np.ndarray, num_lines: int) -> np.ndarray:
@@ -101,20 +153,15 @@ def without_lines(content: np.ndarray, num_lines: int) -> np.ndarray:
     return content
 
 
-def _line_ends(content: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Positions of line ends outside quotes, and positions of quotes: int64."""
-    ends, places, is_open = [np.empty(0, np.int64)], [np.empty(0, np.int64)], 0
-    for start in range(0, len(content), _BLOCK_BYTES):
-        block = content[start : start + _BLOCK_BYTES]
-        breaks = np.flatnonzero(block == _NEWLINE)
-        is_quote = block == _QUOTE
-        if is_open or is_quote.any():
-            before = is_open + np.cumsum(is_quote, dtype=np.int64)
-            breaks = breaks[before[breaks] % 2 == 0]
-            is_open = int(before[-1]) % 2
-            places.append(np.flatnonzero(is_quote) + start)
-        ends.append(breaks + start + 1)
-    return np.concatenate(ends), np.concatenate(places)
+def _ends_outside_quotes(content: np.ndarray, delimiter: str) -> np.ndarray:
+    """The line ends in the first block that follow an even number of quotes; none unless these enclose whole values."""
+    line = _LINE.match(content.data, _BLOCK_BYTES)
+    block = content[: line.end()] if line else content
+    ends, quotes = np.append(np.flatnonzero(block[:-1] == _NEWLINE) + 1, len(block)), np.flatnonzero(block == _QUOTE)
+    if not len(quotes):
+        return ends
+    ends = ends[quotes.searchsorted(ends) % 2 == 0]
+    return ends if len(ends) and _are_around_values(block, quotes[quotes < ends[-1]], delimiter) else ends[:0]
 
 
 def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delimiter: str) -> np.ndarray:
@@ -131,9 +178,7 @@ def _are_blank(content: np.ndarray, starts: np.ndarray, stops: np.ndarray, delim
 
 
 def _are_around_values(content: np.ndarray, quotes: np.ndarray, delimiter: str) -> bool:
-    """Whether quotes are in pairs that enclose whole values or, doubled, are inside one."""
-    if len(quotes) % 2:
-        return False
+    """Whether pairs of quotes enclose whole values or, doubled, are inside one."""
     limits = np.frombuffer(f'{delimiter}\n\r"'.encode(), np.uint8)
     before, after = quotes[::2] - 1, quotes[1::2] + 1
     return bool(
@@ -142,20 +187,7 @@ def _are_around_values(content: np.ndarray, quotes: np.ndarray, delimiter: str) 
     )
 
 
-def _ends_as_read(content: np.ndarray, delimiter: str, name: str, skipped: int) -> Iterator[int]:
-    """The ends of records according to Python's csv module, which accepts quotes inside unquoted values."""
-    ends = np.append(np.flatnonzero(content == _NEWLINE) + 1, len(content)).tolist()
-    lines = (content[start:stop].tobytes().decode("latin-1") for start, stop in zip([0, *ends], ends, strict=False))
-    reader, read = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True), 0
-    try:
-        for _ in reader:
-            read = reader.line_num
-            yield ends[read - 1]
-    except csv.Error as error:
-        problem = "a quote is opened and not closed" if "end of data" in str(error) else str(error)
-        raise DataError(f"{name}, line {skipped + read + 1:,}: not readable as CSV: {problem}") from error
-
-
 def line_of(content: np.ndarray, position: int) -> int:
     """The line, from 1, that contains the byte at a position."""
-    return int((content[:position] == _NEWLINE).sum()) + 1
+    blocks = (content[start:position][:_BLOCK_BYTES] for start in range(0, position, _BLOCK_BYTES))
+    return 1 + sum(int(np.count_nonzero(block == _NEWLINE)) for block in blocks)

@@ -12,13 +12,15 @@ import tokenize
 import zipfile
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
 import numpy as np
 
+from hpctrain.data.sources.catalog import PackedList, note_progress
 from hpctrain.data.sources.formats import HEAD_BYTES, other_format
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError, HpctrainError
@@ -39,6 +41,30 @@ _RAISED_BY_LIBRARIES = (
     OSError, EOFError, ValueError, LookupError, RuntimeError, SyntaxError, MemoryError, OverflowError,
     struct.error, zlib.error, tokenize.TokenError, zipfile.BadZipFile,
 )  # fmt: skip
+
+
+@dataclass(frozen=True)
+class FileList:
+    """The files below `root` that `entries_of` has listed, maybe in a copy on another node."""
+
+    root: Place
+    entries: PackedList
+
+    @staticmethod
+    def entries_of(root: Place, files: Iterable[Place]) -> PackedList:
+        """Relative paths; at a URL also the sizes that the listing gave, which saves a request for each."""
+        return PackedList(
+            ("/".join(parts_below(root, file)), file.sizes.get(file.path) if isinstance(file, RemotePath) else None)
+            for file in files
+        )
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __getitem__(self, number: int) -> Place:
+        name, size = self.entries[number]
+        file = self.root / name if name else self.root
+        return replace(file, sizes={file.path: size}) if isinstance(file, RemotePath) and size is not None else file
 
 
 def place_of(path: str) -> Place:
@@ -130,6 +156,18 @@ def mapped(place: Place) -> np.ndarray:
         return np.asarray(FileMapping(file.fileno(), size, mmap.MAP_SHARED, read_only=True))
 
 
+def release_pages(part: np.ndarray) -> None:
+    """Take a contiguous part of a `mapped` file out of this process's resident memory; the page cache keeps it."""
+    base: object = part
+    while isinstance(base, np.ndarray):
+        base = base.base
+    if isinstance(base, FileMapping) and part.flags.c_contiguous and part.size:
+        start = part.ctypes.data - np.asarray(base).ctypes.data
+        first = start - start % _PIECE_BYTES  # a page fault also maps pages before it
+        with suppress(OSError):  # locked pages stay
+            base.madvise(mmap.MADV_DONTNEED, first, start - first + part.nbytes)
+
+
 def visible_files(folder: Place) -> list[Place]:
     """All files in a folder and its subfolders, sorted; names that begin with a dot or an underscore are hidden.
 
@@ -154,6 +192,7 @@ def visible_files(folder: Place) -> list[Place]:
             raise DataError(f"the folder {error.filename} cannot be read: {error.strerror}") from None
 
     for place, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
+        note_progress()
         folders[:] = [name for name in sorted(folders) if name[0] not in "._" and is_new(Path(place, name))]
         paths = (Path(place, name) for name in names if name[0] not in "._")
         found += [path for path in paths if path.is_file() or path.is_symlink()]  # reading reports broken links
@@ -181,6 +220,7 @@ def decompressed(name: str, content: np.ndarray) -> np.ndarray:
     parts, size = [], 0
     with reading(name), gzip.open(io.BytesIO(content.data)) as file:
         while part := file.read(_PIECE_BYTES):
+            note_progress()
             parts.append(part)
             size += len(part)
             check_memory(name, size)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.files import Place, existing, left_out_files, parts_below, reading, visible_files
+from hpctrain.data.sources.catalog import PackedList
+from hpctrain.data.sources.files import FileList, Place, existing, left_out_files, parts_below, reading, visible_files
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import Source, SourceOptions, import_for, no_targets, without_names
 from hpctrain.errors import DataError
@@ -29,13 +31,15 @@ class Images(Source):
 
     decoded_when_read = True
 
-    def __init__(self, root: Place, files: Sequence[Place], notes: tuple[str, ...], has_classes: bool = True) -> None:
+    def __init__(self, files: FileList, classes: Mapping[str, int], notes: tuple[str, ...]) -> None:
+        """`classes`: the number of files of each, in their order; empty if there are none."""
         self._pillow = import_for("images", "PIL.Image", "Pillow")
         self._operations = import_for("images", "PIL.ImageOps", "Pillow")
         self.notes = notes
-        self.name = str(root)
+        self.name = str(files.root)
         self._files = files
-        self._classes = np.array([parts_below(root, file)[0] for file in files]) if has_classes else None
+        self._classes = np.array([*classes]) if classes else None
+        self._ends = np.cumsum([*classes.values()])
         self.labels = None if self._classes is None else np.unique(self._classes)
         with self._opened(files[0]) as image:
             self._size, self._mode = image.size, "L" if image.mode in _GREY_MODES else "RGB"
@@ -54,7 +58,9 @@ class Images(Source):
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """The names of the folders of these images."""
-        return no_targets(rows) if self._classes is None else np.asarray(self._classes[rows])
+        if self._classes is None:
+            return no_targets(rows)
+        return np.asarray(self._classes[self._ends.searchsorted(rows, side="right")])
 
     def where(self, row: int, position: int | None = None) -> str:
         """The path of the file."""
@@ -91,14 +97,18 @@ def open_source(options: SourceOptions) -> Images:
     """A folder that holds one folder of images for each class; for a model without targets, any images."""
     without_names(options, "images")
     root = existing(options.path, "a folder that holds one folder of images for each class")
+    entries, classes, notes = options.catalog.get("files", lambda: _list_images(root, options.targets == "read"))
+    return Images(FileList(root, entries), classes, notes)
+
+
+def _list_images(root: Place, has_classes: bool) -> tuple[PackedList, Mapping[str, int], tuple[str, ...]]:
     files = visible_files(root) if root.is_dir() else []
-    has_classes = options.targets == "read"
     images = [file for file in files if file.suffix.lower() in _ENDINGS and len(parts_below(root, file)) > has_classes]
     if not images and not has_classes:
         raise DataError(f"{root} contains no images: expected a folder with *.png or *.jpg")
     if not images:
         raise DataError(f"{root} contains no folders with images: expected {root}/<class>/*.png or *.jpg")
-    classes = {parts_below(root, file)[0] for file in images}
+    classes = Counter(parts_below(root, file)[0] for file in images)
     if {name.lower() for name in classes} <= _PARTS:
         first, *_ = sorted(classes, key=lambda name: "train" not in name.lower())
         raise DataError(
@@ -106,11 +116,11 @@ def open_source(options: SourceOptions) -> Images:
             f'each class: set data.path to "{root / first}", and data.test_path'
         )
     if not has_classes:
-        return Images(root, images, left_out_files(root, files, images), has_classes=False)
+        return FileList.entries_of(root, images), {}, left_out_files(root, files, images)
     folders = [] if isinstance(root, RemotePath) else [folder.name for folder in root.iterdir() if folder.is_dir()]
     empty = sorted(name for name in folders if name not in classes and name[0] not in "._")
     notes = (f"{root}: no images, and so no class, in {', '.join(empty)}",) if empty else ()
-    return Images(root, images, (*notes, *left_out_files(root, files, images)))
+    return FileList.entries_of(root, images), classes, (*notes, *left_out_files(root, files, images))
 
 
 def _pixels(size: tuple[int, int]) -> str:

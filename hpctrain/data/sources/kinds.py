@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import importlib
 from contextlib import suppress
+from dataclasses import replace
 
 import numpy as np
 
+from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.files import check_format, place_of
 from hpctrain.data.sources.formats import HEAD_BYTES
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.errors import DataError
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.url import without_credentials
 
 KINDS = ("digits", "npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "text", "stdlib", "functions", "burgers")
 _WITHOUT_FILES = ("digits", "stdlib", "functions", "burgers")
 
 
-def open_source(kind: str, options: SourceOptions) -> Source:
+def open_together(kind: str, options: SourceOptions, ranks: RankGroup) -> Source:
+    """Open a source on rank 0, and then with its catalog on the others. All ranks; an error is raised on all."""
+    own = Catalog()
+    first = ranks.each(lambda: None if ranks.rank else open_source(kind, options, own))
+    catalog = ranks.gather(own)[0]
+    return ranks.each(lambda: open_source(kind, options, catalog) if first is None else first)
+
+
+def open_source(kind: str, options: SourceOptions, catalog: Catalog | None = None) -> Source:
     """Open a source of one of `KINDS`. Raises DataError with file, expected and actual content."""
     if kind not in KINDS:
         raise DataError(f'data.source is "{kind}", but must be one of: {", ".join(KINDS)}')
@@ -25,7 +36,7 @@ def open_source(kind: str, options: SourceOptions) -> Source:
         raise DataError(f'data.source = "{kind}" reads a file or a folder: set data.path')
     module = importlib.import_module(f"hpctrain.data.sources.{kind}")
     try:
-        source: Source = module.open_source(options)
+        source: Source = module.open_source(replace(options, catalog=catalog or Catalog()))
     except (OSError, DataError) as error:
         if kind not in (*_WITHOUT_FILES, "csv", "text"):  # these two check first, as any bytes may be text
             _name_format(kind, options.path)

@@ -17,6 +17,7 @@ from typing import IO, Literal
 import numpy as np
 
 from hpctrain.data.sources.arrays import ArraySource, RowArray, array_source, choose_arrays, name_for, rows_at
+from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.files import (
     Place,
     check_memory,
@@ -57,7 +58,7 @@ def open_source(options: SourceOptions) -> ArraySource:
 
 
 def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
-    files = _arrays_in(path)
+    files = _arrays_in(path, options.catalog)
     if not files:
         raise DataError(f"{path} contains no .npy files; {files_found(visible_files(path))}")
     names = Names(files, "array", path)
@@ -68,10 +69,14 @@ def _open_folder(options: SourceOptions, path: Place) -> ArraySource:
     return array_source(options, names, choose_arrays(options, names, lambda name: len(load(name).shape)), load)
 
 
-def _arrays_in(folder: Place) -> dict[str, Place]:
+def _arrays_in(folder: Place, catalog: Catalog) -> dict[str, Place]:
     """The .npy files of a folder by the names of their arrays."""
-    inside: Iterable[Place] = folder.iterdir()
-    return {file.stem: file for file in sorted(inside, key=str) if file.suffix.lower() == ".npy"}
+
+    def names() -> list[str]:
+        inside: Iterable[Place] = folder.iterdir()
+        return sorted(file.name for file in inside if file.suffix.lower() == ".npy")
+
+    return {name[: -len(".npy")]: folder / name for name in catalog.get("files", names)}
 
 
 def _open_pair(options: SourceOptions, path: Place) -> ArraySource:
@@ -81,7 +86,7 @@ def _open_pair(options: SourceOptions, path: Place) -> ArraySource:
         )
     if options.targets != "read":
         return ArraySource(path, {path.stem: _map(path)}, None)
-    beside = {name: file for name, file in _arrays_in(path.parent).items() if file.name != path.name}
+    beside = {name: file for name, file in _arrays_in(path.parent, options.catalog).items() if file.name != path.name}
     target = _target_beside(options, path, [*beside])
     return ArraySource(path, {path.stem: _map(path)}, (target, _map(beside[target])), are_values=options.are_values)
 

@@ -15,7 +15,17 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices
-from hpctrain.data.sources.files import Place, existing, files_found, left_out_files, opened, parts_below, visible_files
+from hpctrain.data.sources.catalog import PackedList, changed_file, note_progress
+from hpctrain.data.sources.files import (
+    FileList,
+    Place,
+    existing,
+    files_found,
+    left_out_files,
+    opened,
+    parts_below,
+    visible_files,
+)
 from hpctrain.data.sources.names import Names, choose_columns, choose_target, index_names, left_out, usual_target
 from hpctrain.data.sources.parquet_columns import (
     common_kind,
@@ -45,7 +55,6 @@ class _ParquetFile:
 
     path: Place
     schema: Any
-    metadata: Any
     group_lengths: list[int]
     partition: dict[str, str]
 
@@ -64,8 +73,16 @@ class Parquet(Source):
         self._parquet = import_for("parquet", "pyarrow.parquet", "pyarrow")
         root = existing(options.path, "a Parquet file or a folder of them")
         self.name = str(root)
-        paths, self.notes = _parquet_files(root)
-        self._files = [self._open(path, root) for path in paths]
+        # The footer of a remote file is not requested again. For local files reading it again is cheaper than
+        # keeping it.
+        self._remote_footers: dict[str, Any] = {}
+        entries, self.notes = options.catalog.get("files", lambda: _parquet_files(root))
+        paths = FileList(root, entries)
+        footers = options.catalog.get("footers", lambda: self._read_footers(paths))
+        self._files = [
+            _ParquetFile(path := paths[number], schema, lengths, _partition(path, root, schema))
+            for number, (schema, lengths) in enumerate(footers)
+        ]
         # A column that only some files have is refused below, whichever of them comes first.
         names = Names((name for file in self._files for name in (*file.schema.names, *file.partition)), "column", root)
         index = [*index_names(names.places), *(name for file in self._files for name in pandas_index(file.schema))]
@@ -85,7 +102,7 @@ class Parquet(Source):
         self._used = (*self._features, self._target) if self._target else self._features
         self._dtype = np.result_type(np.float32, *{self._check(file) for file in self._files})
         self._target_kind = common_kind(self._pyarrow, self._kinds(self._target))
-        self._shapes = self._find_shapes()
+        self._shapes = options.catalog.get("shapes", self._find_shapes)
         self._starts = bounds_of([math.prod(self._shapes[name]) for name in self._features])
         is_alone = len(self._features) == 1 and not self.words and self._shapes[self._features[0]]
         self.input_shape = self._shapes[self._features[0]] if is_alone else (int(self._starts[-1]),)
@@ -188,18 +205,31 @@ class Parquet(Source):
 
         return list_numbers(self._pyarrow, table.column(name), self._shapes[name], where)
 
-    def _open(self, path: Place, root: Place) -> _ParquetFile:
-        try:
-            with self._parquet.ParquetFile(opened(path)) as file:
-                lengths = [file.metadata.row_group(group).num_rows for group in range(file.num_row_groups)]
-                schema = file.schema_arrow
-                said = {key: value for key, value in _partition(path, root).items() if key not in schema.names}
-                # The footer of a remote file is not requested again. For local files reading it again is cheaper than
-                # keeping it.
-                metadata = file.metadata if isinstance(path, RemotePath) else None
-                return _ParquetFile(path, schema, metadata, lengths, said)
-        except (self._pyarrow.ArrowException, OSError) as error:
-            raise DataError(f"{path} cannot be read as Parquet: {error}") from error
+    def _read_footers(self, paths: FileList) -> list[tuple[Any, list[int]]]:
+        """The schema of each file, and the lengths of its row groups."""
+        footers: list[tuple[Any, list[int]]] = []
+        for number in range(len(paths)):
+            note_progress()
+            try:
+                with self._open(paths[number]) as file:
+                    lengths = [file.metadata.row_group(group).num_rows for group in range(file.num_row_groups)]
+                    schema = file.schema_arrow
+            except (self._pyarrow.ArrowException, OSError) as error:
+                raise DataError(f"{paths[number]} cannot be read as Parquet: {error}") from error
+            if footers and schema.equals(last := footers[-1][0]) and pandas_index(schema) == pandas_index(last):
+                schema = last  # so it is sent and kept once
+            footers.append((schema, lengths))
+        return footers
+
+    def _open(self, path: Place) -> Any:
+        is_remote = isinstance(path, RemotePath)  # then several columns are read with one request
+        footer = self._remote_footers.get(str(path))
+        file = self._parquet.ParquetFile(
+            opened(path), metadata=footer, page_checksum_verification=True, pre_buffer=is_remote
+        )
+        if is_remote:
+            self._remote_footers[str(path)] = file.metadata
+        return file
 
     def _check(self, file: _ParquetFile) -> np.dtype:
         """The dtype for the features of a file. Raises DataError if a column is missing or not numeric."""
@@ -228,15 +258,21 @@ class Parquet(Source):
         columns = [name for name in names if name not in file.partition]
         if not columns:
             return None
-        is_remote = isinstance(file.path, RemotePath)  # then several columns are read with one request
         try:
-            with self._parquet.ParquetFile(
-                opened(file.path), metadata=file.metadata, page_checksum_verification=True, pre_buffer=is_remote
-            ) as parquet:
+            with self._open(file.path) as parquet:
+                if parquet.num_row_groups != len(file.group_lengths):
+                    raise changed_file(
+                        file.path, f"{parquet.num_row_groups:,} row groups", f"{len(file.group_lengths):,}"
+                    )
                 # The ranks of a node read at the same time, so additional threads in each would compete for the cores.
-                return parquet.read_row_group(group, columns=columns, use_threads=False)
+                table = parquet.read_row_group(group, columns=columns, use_threads=False)
         except (self._pyarrow.ArrowException, OSError) as error:
             raise DataError(f"{file.path}: row group {group} cannot be read: {error}") from error
+        if lacking := {*columns} - {*table.column_names}:
+            raise changed_file(file.path, f'no column "{min(lacking)}"', "it")
+        if len(table) != file.group_lengths[group]:
+            raise changed_file(file.path, f"{len(table):,} rows in row group {group}", f"{file.group_lengths[group]:,}")
+        return table
 
     def _values(self, file: _ParquetFile, group: int, table: Any, name: str) -> np.ndarray:
         """A column of targets or categories."""
@@ -265,10 +301,10 @@ def open_source(options: SourceOptions) -> Parquet:
     return Parquet(options)
 
 
-def _parquet_files(root: Place) -> tuple[list[Place], tuple[str, ...]]:
+def _parquet_files(root: Place) -> tuple[PackedList, tuple[str, ...]]:
     """The files of a folder: *.parquet, and part-* with any extension, as some programs write; and notes."""
     if root.is_file():
-        return [root], ()
+        return FileList.entries_of(root, [root]), ()
     for log, kind in _TABLE_LOGS.items():
         if (root / log).is_dir():
             raise DataError(
@@ -279,15 +315,15 @@ def _parquet_files(root: Place) -> tuple[list[Place], tuple[str, ...]]:
     chosen = [path for path in files if path.suffix.lower() in _ENDINGS or path.name.startswith("part-")]
     if not chosen:
         raise DataError(f"{root} contains no Parquet files (*.parquet or part-*); {files_found(files)}")
-    return chosen, left_out_files(root, files, chosen)
+    return FileList.entries_of(root, chosen), left_out_files(root, files, chosen)
 
 
-def _partition(path: Place, root: Place) -> dict[str, str]:
-    """The values in the names of the folders between `root` and a file: `key=value` each."""
+def _partition(path: Place, root: Place, schema: Any) -> dict[str, str]:
+    """The values in the names of the folders between `root` and a file: `key=value` each, unless it has that column."""
     if path == root:
         return {}
     parts = (part.partition("=") for part in parts_below(root, path)[:-1])
-    return {unquote(key): unquote(value) for key, equals, value in parts if equals}
+    return {unquote(key): unquote(value) for key, equals, value in parts if equals and unquote(key) not in schema.names}
 
 
 def _partition_number(file: _ParquetFile, name: str) -> float:

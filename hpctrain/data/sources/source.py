@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy as np
 from hpctrain.data.clean import TARGET
 from hpctrain.data.order import Indices, SampleOrder, hold_out
 from hpctrain.data.rows import Rows, RowsAt
+from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv_numbers import NumberFormat
 from hpctrain.errors import DataError, EnvironmentProblem
 
@@ -42,6 +43,7 @@ class SourceOptions:
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
+        catalog: of these files; `kinds.open_source` sets it.
     """
 
     path: str
@@ -61,6 +63,7 @@ class SourceOptions:
     encoding: str = ""
     skip_lines: int = 0
     are_values: bool = False
+    catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 
 class Source(ABC):

@@ -35,7 +35,9 @@ class Stdlib(Text):
     def __init__(self, folder: Path, context: int) -> None:
         self._names = library_files(folder)
         version = platform.python_version()
-        super().__init__(f"standard library of Python {version}", [folder / name for name in self._names], context)
+        files = [folder / name for name in self._names]
+        sizes = np.array([file.stat().st_size for file in files])
+        super().__init__(f"standard library of Python {version}", files, sizes, context, {})
 
     def split(self, rows: Rows, fraction: float, seed: int, order: SampleOrder = "auto") -> tuple[Rows, Rows]:
         """Test files are selected by a hash of their names, independent of the other files.

@@ -9,7 +9,9 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.data.order import Indices
+from hpctrain.data.sources.catalog import Catalog, PackedList, changed_file, note_progress
 from hpctrain.data.sources.files import (
+    FileList,
     Place,
     check_format,
     existing,
@@ -36,18 +38,22 @@ class Text(Source):
     is_tokens = True
 
     def __init__(
-        self, name: str, files: Sequence[Place], context: int, contents: Mapping[Place, np.ndarray] | None = None
+        self,
+        name: str,
+        files: Sequence[Place] | FileList,
+        sizes: np.ndarray,
+        context: int,
+        contents: Mapping[int, np.ndarray],
     ) -> None:
-        """`contents`: of files that were read into memory."""
+        """`sizes`: of the texts. `contents`: by their numbers, of files that were read into memory."""
         self.name = name
         self.input_shape = (context,)
         self.labels = np.arange(256)
-        self._files, self._contents = files, contents or {}
-        sizes = [len(self._contents[file]) if file in self._contents else num_bytes(file) for file in files]
-        self._bounds = bounds_of([max(size - 1, 0) // context for size in sizes])
+        self._files, self._sizes, self._contents = files, sizes, contents
+        self._bounds = bounds_of((np.maximum(sizes - 1, 0) // context).tolist())
         self._window = np.arange(context + 1)
         if self._contents:
-            names = ", ".join(file.name for file in self._contents)
+            names = ", ".join(files[number].name for number in contents)
             self.notes = (f"{name}: compressed, so every rank reads it completely into memory: {names}",)
         if not len(self):
             longest = max(sizes)
@@ -65,11 +71,14 @@ class Text(Source):
         windows = np.empty((len(rows), context + 1), np.uint8)
         for piece, places, local in by_piece(rows, self._bounds):
             file, starts = self._files[piece], local * context
-            if isinstance(file, RemotePath) and file not in self._contents:
+            if isinstance(file, RemotePath) and piece not in self._contents:
                 with reading(str(file)):
                     windows[places] = file.read_rows(starts, context + 1)
             else:  # not kept, because the number of mappings is limited
-                content = self._contents[file] if file in self._contents else mapped(file)
+                with reading(str(file)):
+                    content = self._contents[piece] if piece in self._contents else mapped(file)
+                if len(content) < self._sizes[piece]:
+                    raise changed_file(file, f"{len(content):,} bytes", f"{self._sizes[piece]:,}")
                 windows[places] = content[starts[:, None] + self._window]
         return windows[:, :-1], windows[:, 1:]
 
@@ -86,19 +95,32 @@ def open_source(options: SourceOptions) -> Text:
     """
     without_names(options, "text")
     path = existing(options.path, "a text file or a folder of them")
+    catalog = Catalog() if path.is_file() else options.catalog
+    entries, stored_sizes, to_check = catalog.get("files", lambda: _list_texts(path))
+    files, sizes = FileList(path, entries), stored_sizes.copy()
+    contents, notes = {}, []
+    for number in to_check:
+        file = files[number]
+        content, is_compressed = unpacked(file, mapped(file))
+        check_format(file, content, "text")
+        if is_compressed:
+            contents[number], sizes[number] = content, len(content)
+        if content[:2].tobytes() in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
+            notes.append(f"{file} is in UTF-16, and the model learns its bytes: save it as UTF-8")
+    text = Text(str(path), files, sizes, options.context, contents)
+    text.notes += tuple(notes[:1])
+    return text
+
+
+def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int]]:
+    """The files, their sizes, and the numbers of those whose format is checked: among many, only archives by name."""
     files = [path] if path.is_file() else visible_files(path)
     if not files:
         raise DataError(f"{path} holds no files")
-    contents, notes = {}, []
-    for file in files:  # among many files, only those with the name of an archive are checked
-        may_be = file.suffix.lower() in _PACKED or (len(files) == 1 and isinstance(file, Path))
-        if may_be and num_bytes(file):
-            content, is_compressed = unpacked(file, mapped(file))
-            check_format(file, content, "text")
-            if is_compressed:
-                contents[file] = content
-            if content[:2].tobytes() in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
-                notes.append(f"{file} is in UTF-16, and the model learns its bytes: save it as UTF-8")
-    text = Text(str(path), files, options.context, contents)
-    text.notes += tuple(notes[:1])
-    return text
+    sizes, to_check = np.empty(len(files), np.int64), []
+    for number, file in enumerate(files):
+        note_progress()
+        sizes[number] = num_bytes(file)
+        if sizes[number] and (file.suffix.lower() in _PACKED or (len(files) == 1 and isinstance(file, Path))):
+            to_check.append(number)
+    return FileList.entries_of(path, files), sizes, to_check

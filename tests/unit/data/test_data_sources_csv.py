@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hpctrain.data.sources import csv_index
+from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.csv import open_source
 from hpctrain.data.sources.csv_index import CsvIndex
 from hpctrain.data.sources.source import SourceOptions
@@ -158,10 +159,10 @@ def test_the_index_finds_the_records_that_the_csv_module_writes(
     path.write_bytes(text.getvalue().encode())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(csv_index, "_BLOCK_BYTES", block_bytes)
-        index = CsvIndex.of(np.fromfile(path, np.uint8), ",", str(path))
-    assert len(index) == len(rows)
-    chosen = sorted(data.draw(st.sets(st.integers(0, max(len(rows) - 1, 0)), max_size=len(rows))))
-    found = list(csv.reader(io.StringIO(index.text(np.array(chosen, dtype=np.int64)).decode(), newline="")))
+        index = CsvIndex(np.fromfile(path, np.uint8), ",", str(path), 0, Catalog())
+        assert len(index) == len(rows)
+        chosen = sorted(data.draw(st.sets(st.integers(0, max(len(rows) - 1, 0)), max_size=len(rows))))
+        found = list(csv.reader(io.StringIO(index.text(np.array(chosen, dtype=np.int64)).decode(), newline="")))
     assert found == [rows[number] for number in chosen]
 
 
