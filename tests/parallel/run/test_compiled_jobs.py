@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from itertools import product
 
 import pytest
@@ -42,7 +41,7 @@ def test_results_are_those_without_compiling(group, folder, monkeypatch, model, 
         return graph.forward
 
     torch.compiler.reset()
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    monkeypatch.setattr("torch._dynamo.lookup_backend", lambda _: backend)
     common = [model, "run.curves=false", "run.progress=none", "training.max_steps=3", "training.batch_size=16"]
     common += [f"parallel.{mesh}"] * (group.size % 2 == 0)
     finals = []
