@@ -32,11 +32,12 @@ class Workload:
     inputs: Tensor
     targets: Tensor
     optimizer_of: Callable[[Iterator[nn.Parameter]], torch.optim.Optimizer] = sgd
+    autocast: bool = False
 
     def loss(self, model: nn.Module) -> Tensor:
         """Mean cross-entropy of `model`, which is `self.model` or wraps it."""
-        outputs = model(self.inputs)
-        return cross_entropy(outputs.flatten(0, -2), self.targets.flatten())
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.autocast):
+            return cross_entropy(model(self.inputs).flatten(0, -2).float(), self.targets.flatten())
 
     def optimizer(self) -> torch.optim.Optimizer:
         """Over the model's parameters."""

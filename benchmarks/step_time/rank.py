@@ -12,8 +12,9 @@ import hpctrain
 from benchmarks.harness.contenders import CONTENDERS, Training, gloo
 from benchmarks.harness.measure import in_turns, slowest_rank_seconds
 from benchmarks.harness.models import WORKLOADS
-from benchmarks.harness.same_loss import check_losses, mean_loss
+from benchmarks.harness.same_loss import LOSS_TOLERANCE, check_losses, mean_loss
 from benchmarks.harness.samples import Sample, append_samples
+from benchmarks.step_time import levers
 
 STEPS_PER_SAMPLE = {"cnn": 10, "mlp": 3, "gpt": 2, "mlp_adam": 3}
 # Sums of float32 in another order differ in the last of about 7 digits, and steps make differences grow.
@@ -28,15 +29,17 @@ def main() -> None:
     parser.add_argument("--warm-up", type=int, default=3, help="turns of one step, not counted")
     parser.add_argument("--steps", type=int, help="in a sample, after one that is not counted")
     parser.add_argument("--address", default="127.0.0.1", help="of rank 0, for Gloo")
+    parser.add_argument("--levers", action="store_true", help="the contenders are those of levers.py")
     parser.add_argument("--out", type=Path, required=True)
     asked = parser.parse_args()
     hpctrain.init()
     torch.set_num_threads(1)
     comm = MPI.COMM_WORLD
+    contenders, tolerance = (levers.CONTENDERS, levers.LOSS_TOLERANCE) if asked.levers else (CONTENDERS, LOSS_TOLERANCE)
     with gloo(asked.address):
-        trainings = {name: CONTENDERS[name](WORKLOADS[asked.model](comm.rank)) for name in asked.contenders.split(",")}
+        trainings = {name: contenders[name](WORKLOADS[asked.model](comm.rank)) for name in asked.contenders.split(",")}
         samples = measure(trainings, asked)
-        check_losses({name: mean_loss(training) for name, training in trainings.items() if name != "alone"})
+        check_losses({name: mean_loss(training) for name, training in trainings.items() if name != "alone"}, tolerance)
         if comm.rank == 0:
             append_samples(asked.out, samples)
 
