@@ -21,6 +21,13 @@ def mean_in_float32(sources: Sequence[np.ndarray], targets: Sequence[np.ndarray]
 
     All are 1-D and of one length, in 16 or 32 bits; a target may be a source.
     """
+    if len(sources) == divisor <= 2 and targets[0].dtype == sources[0].dtype:
+        # One kernel, which also computes in float32, takes a third of the time of the loop below.
+        first, last, result, *copies = map(as_numbers, (sources[0], sources[-1], *targets))
+        mean = torch.lerp(first, last, 0.5, out=result) if divisor == 2 else result.copy_(first)
+        for copy in copies:
+            copy.copy_(mean)
+        return
     total, term = torch.empty(2, min(_BLOCK, len(sources[0])), dtype=torch.float32, device="cpu")
     for blocks in zip(*(torch.split(as_numbers(array), _BLOCK) for array in (*sources, *targets)), strict=True):
         (first, *others), (result, *copies) = blocks[: len(sources)], blocks[len(sources) :]

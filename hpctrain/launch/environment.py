@@ -345,6 +345,12 @@ def cxx_compiler(environ: Mapping[str, str] = os.environ) -> str:
     return environ.get("CXX", "g++")
 
 
+def has_allocator_settings(environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether the user has told glibc when to return freed memory; see mallopt(3)."""
+    tunables, names = environ.get("GLIBC_TUNABLES", ""), ("mmap_max", "mmap_threshold", "trim_threshold")
+    return any(f"MALLOC_{name.upper()}_" in environ or f"glibc.malloc.{name}=" in tunables for name in names)
+
+
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:
     """The tuning file set for all jobs by a user or site; empty if there is none."""
     return environ.get(_TUNING, "")

@@ -8,15 +8,16 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from hpctrain.arrays.freed_memory import freeing_everything
+from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.collectives.group import Group
 from hpctrain.deprecated import warn
 from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.job.settings import Comm, Parallel, Training
+from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.world import init
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
-from hpctrain.parallel.memory import is_torch, like_weights, why_not_sharded
+from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.pipeline.copies import copies_in_stages, whole_copies
@@ -119,6 +120,7 @@ def distribute(
         synchronizer.serve_loop(model)
         keep_state_whole(synchronizer)
         register(model, optimizer, synchronizer)
+        _keep_memory(model)
         return model, optimizer
 
     settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
@@ -212,7 +214,13 @@ def distribute_with(
         register_cut(model)
     keep_state_whole(synchronizer)
     register(model, optimizer, synchronizer)
+    _keep_memory(model)
     return synchronizer
+
+
+def _keep_memory(model: Any) -> None:
+    if not (is_on_gpu(model) or has_allocator_settings()):
+        keep_freed_memory()  # each step allocates the same sizes
 
 
 def _state_keeper(model: Any, optimizer: Any) -> Callable[[Synchronizer], None]:

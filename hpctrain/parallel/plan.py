@@ -83,8 +83,8 @@ class Plan:
         transport: of the axis "data", for the arrays of the model; None if they go over MPI.
         channel: reserves it for this model.
         hybrid: the transports of shard groups, if there are several.
-        is_on_device: whether the model is on a GPU, or has a transport. Its parameters then keep their memory format,
-            and are aligned in their buckets; the padding holds zeros.
+        is_on_device: whether the model is on a GPU, or has a transport. Its parameters are then aligned in their
+            buckets; the padding holds zeros.
         device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
     """
 

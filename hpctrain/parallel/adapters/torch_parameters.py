@@ -218,7 +218,7 @@ class ParameterViews:
                     f'the weights "{name}" were {_kind(view)} when distribute() was called, and are '
                     f"{_kind(parameter)} now: change shape, dtype and device before distribute()"
                 )
-            if view.is_cuda and channels_last_order(parameter) and not channels_last_order(view):
+            if channels_last_order(parameter) and not channels_last_order(view):
                 warnings.warn(
                     "weights keep the memory format that they had in distribute(): call "
                     "model.to(memory_format=torch.channels_last) before it",

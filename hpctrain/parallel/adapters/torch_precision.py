@@ -75,7 +75,8 @@ def _own_weights(layer: torch.nn.Module) -> list[torch.Tensor]:
 
 
 def _to_weights(layer: torch.nn.Module, *given: Any) -> Any:
-    if not _has_float32(given):
+    args, kwargs = given
+    if (len(args) == 1 and not kwargs and _has_sixteen_bits(args[0])) or not _has_float32(given):
         return None
     # Read in each call, because a copy of the model may have got another dtype.
     narrow = [weight.dtype for weight in _own_weights(layer) if weight.dtype in _SIXTEEN_BITS]

@@ -25,6 +25,7 @@ from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPass
 from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statistics_of
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
+from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
@@ -91,9 +92,9 @@ class TorchTrainable:
             for name, p in named
         ]
         cuts = self._cuts = plan.cut_buckets(entries)
-        orders = [channels_last_order(p) if plan.is_on_device and name not in plan.parts else () for name, p in named]
-        if plan.is_on_device:
-            orders = self._group.comm.gather_objects(orders)[0]
+        orders = [() if name in plan.parts else channels_last_order(p) for name, p in named]
+        if any(parameter.dim() > 3 for parameter in self._parameters):
+            orders = self._group.comm.gather_objects([] if self._group.rank else orders)[0]
         in_order = {
             slot.index: ParameterPlace(self._parameters[slot.index], number, slot.start, slot.stop, orders[slot.index])
             for number, slots in enumerate(cuts)
@@ -118,6 +119,7 @@ class TorchTrainable:
             if isinstance(step, PieceStep):
                 pieces = [[piece.weights for piece in its] for its in step.pieces]
             connect_matrices(optimizer, pieces, plan, self._names, self._places, self.buckets, self._gradients.has)
+        self._fused = [FusedStep(optimizer) for optimizer in optimizers]
         self._views = ParameterViews(self._names, self._parameters)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._statistics, self._buffers = self._make_buffers(plan)
@@ -385,10 +387,13 @@ class TorchTrainable:
             place = self._place_of[parameter]
             gradient.data.copy_(place.view(self.buckets[place.bucket].gradient_buffer))
         self._steps[number].begin(gradients, self._state_changed[number])
+        if not self._gradient_sync.is_reproducible:  # it keeps the bits of the user's optimizer
+            self._fused[number].begin()
 
     def after_step(self, number: int, raised: bool) -> None:
         """Gives the model's parameters back to the optimizer."""
         self._has_raised = self._has_raised or raised
+        self._fused[number].end()
         self._steps[number].end(raised)
 
     @on_plain_tensors

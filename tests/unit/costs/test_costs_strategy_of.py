@@ -64,8 +64,8 @@ def test_gradients_travel_while_backward_runs_unless_an_algorithm_is_named() -> 
         ([], False, True),
         ([], True, True),
         (["parallel.shard=optimizer"], True, True),
-        (["training.accumulate=2"], False, False),
-        (["comm.algorithm=ring"], False, False),
+        (["training.accumulate=2", "parallel.gradient_sync=replicated"], False, False),
+        (["comm.algorithm=ring", "parallel.gradient_sync=replicated"], False, False),
         (["parallel.shard=optimizer"], False, False),
     ],
 )

@@ -129,7 +129,6 @@ class GradientsInBuffers:
             and gradient.stride() == self._strides[parameter]
         )
 
-    @torch.no_grad()
     def _store(self, parameter: torch.Tensor) -> bool:
         """Copy `p.grad` into the gradient buffer, and replace it by a view. Returns whether there was a gradient."""
         gradient = parameter.grad
@@ -142,6 +141,8 @@ class GradientsInBuffers:
                     f"weights were {slot.dtype} when distribute() was called, and are {parameter.dtype} now: call "
                     "model.half(), .double() or .to(dtype) before distribute(), or use its argument precision"
                 )
+            if gradient.requires_grad:  # cheaper than no_grad(), several times for each parameter and step
+                gradient = gradient.detach()
             dense = gradient.to_dense() if gradient.is_sparse else gradient
             self._vacate(parameter)
             view = self._views[parameter]
@@ -221,7 +222,6 @@ class GradientsAddedToMeans(GradientsInBuffers):
 
         return [node.register_prehook(before) for node in nodes]
 
-    @torch.no_grad()
     def _set_aside(self) -> None:
         """In the first call after an average: store the means, with changes by the user, and set `p.grad` to 0."""
         if not self._are_shown:
