@@ -16,7 +16,7 @@ import numpy as np
 
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.operation import Combination
-from hpctrain.layout.blocks import BlockStarts
+from hpctrain.layout.blocks import BlockStarts, cyclic_blocks
 from hpctrain.layout.partners import circulant
 
 
@@ -39,10 +39,7 @@ def all_gather_steps(comm: Communicator, buffer: np.ndarray, starts: BlockStarts
 
 
 def _blocks(comm: Communicator, buffer: np.ndarray, starts: BlockStarts, ahead: int, number: int) -> list[np.ndarray]:
-    first = (comm.rank + ahead) % comm.size
-    stop = first + number
-    runs = [(first, stop)] if stop <= comm.size else [(first, comm.size), (0, stop - comm.size)]
-    return [buffer[starts(begin) : starts(end)] for begin, end in runs]
+    return [buffer[cut] for cut in cyclic_blocks(starts, comm.size, comm.rank + ahead, number)]
 
 
 def _shift(

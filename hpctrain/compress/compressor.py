@@ -52,6 +52,9 @@ class Collectives(Protocol):
     def all_to_all(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> Steps:
         """Send `outgoing[q]` to every rank q, and fill `incoming[q]` with the array that rank q has for this one."""
 
+    def exchange(self, sends: Sequence[tuple[Any, int]], receives: Sequence[tuple[Any, int]]) -> Steps:
+        """Send and receive these arrays at the same time, each to or from its rank."""
+
 
 class Compressor(ABC):
     """Base of all compressors.

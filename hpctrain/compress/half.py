@@ -12,6 +12,9 @@ the gradient's own precision, in rank order, and only the mean is rounded again:
 
 Only rank q knows the rounding error of step 3, so it adds p times this error to its own residual: nothing is lost.
 
+Many ranks with short blocks replace 1 and 2 by the log2 p steps of `collectives/circulant.py`, with the same bytes.
+They round each partial sum that they send, and keep that error too.
+
 Kalamkar et al. 2019, "A study of bfloat16 for deep learning training"; Micikevicius et al. 2018, "Mixed precision
 training".
 """
@@ -19,6 +22,7 @@ training".
 from __future__ import annotations
 
 from abc import abstractmethod
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,9 +30,11 @@ import numpy as np
 from hpctrain.arrays.library import namespace_of, package_of
 from hpctrain.arrays.portable import astype, empty, reinterpret
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
-from hpctrain.layout.blocks import blocks
+from hpctrain.layout.blocks import block_start, blocks, cyclic_blocks
+from hpctrain.layout.partners import circulant, prefers_ring
 
 _LARGEST = float(np.finfo(np.float16).max)
+_MOST_PEERS = 32  # up to this size each rank sends to all others, so that a number is only rounded twice
 _PIECE = 2**16  # numbers that are converted at a time: the temporary arrays of a conversion stay in a core's cache
 
 
@@ -67,18 +73,40 @@ class Half(Compressor):
         """See the module."""
         cuts = blocks(len(owed), ranks.size)
         own = cuts[ranks.rank]
-        words = self._take_words(owed)
-        parts = [words[cut] for cut in cuts]
-        incoming = empty(words, (ranks.size, own.stop - own.start))
-        yield from ranks.all_to_all(parts, list(incoming))
         error = mean[own]  # until it is rounded, the mean of this block
-        for cut in _pieces(error):
-            error[cut] = sum(astype(self.numbers(incoming[:, cut]), mean.dtype)) / ranks.size
+        if ranks.size > _MOST_PEERS and not prefers_ring(ranks.size, 2 * len(owed)):
+            yield from self._reduce_scatter(owed, ranks)
+            words = empty(owed, len(owed), "uint16")
+            error[...] = owed[own] / ranks.size
+            owed[own] = 0
+        else:
+            words = self._take_words(owed)
+            incoming = empty(words, (ranks.size, own.stop - own.start))
+            yield from ranks.all_to_all([words[cut] for cut in cuts], list(incoming))
+            for cut in _pieces(error):
+                error[cut] = sum(astype(self.numbers(incoming[:, cut]), mean.dtype)) / ranks.size
         words[own] = self._take_words(error)
         owed[own] += ranks.size * error
-        yield from ranks.all_gather(parts)
+        yield from ranks.all_gather([words[cut] for cut in cuts])
         for cut in _pieces(mean):
             mean[cut] = self.numbers(words[cut])
+
+    def _reduce_scatter(self, owed: Numbers, ranks: Collectives) -> Steps:
+        """Afterwards this rank's block is the sum over ranks, and the others are its rounding errors."""
+        rank, size = ranks.rank, ranks.size
+        starts = partial(block_start, len(owed), size)
+        for step, (distance, number) in enumerate(circulant(size)):
+            scale = 2.0**step  # the most ranks in a partial sum, which must stay in the range of fp16
+            sends = []
+            for cut in cyclic_blocks(starts, size, rank + distance, number):
+                scaled = owed[cut] / scale
+                sends.append((self._take_words(scaled), (rank + distance) % size))
+                owed[cut] = scaled * scale
+            kept = cyclic_blocks(starts, size, rank, number)
+            incoming = [empty(owed, cut.stop - cut.start, "uint16") for cut in kept]
+            yield from ranks.exchange(sends, [(words, (rank - distance) % size) for words in incoming])
+            for cut, words in zip(kept, incoming, strict=True):
+                owed[cut] += self.numbers(words) * scale
 
     def _take_words(self, owed: Numbers) -> Any:
         """Like `take`, as uint16 words."""

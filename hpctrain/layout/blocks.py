@@ -35,6 +35,14 @@ def blocks(length: int, parts: int) -> list[slice]:
     return [block(length, parts, index) for index in range(parts)]
 
 
+def cyclic_blocks(starts: BlockStarts, parts: int, first: int, number: int) -> list[slice]:
+    """So many blocks from `first` on, modulo `parts`: one slice, or two if they wrap around the end."""
+    first %= parts
+    stop = first + number
+    runs = [(first, stop)] if stop <= parts else [(first, parts), (0, stop - parts)]
+    return [slice(starts(begin), starts(end)) for begin, end in runs]
+
+
 def proportional_blocks(length: int, speeds: Sequence[float]) -> list[slice]:
     """A contiguous block of `range(length)` for each worker, such that the last worker finishes as early as possible.
 

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, on_host
-from hpctrain.collectives.all_gather import all_gather
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.blocks import blocks
+from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.partial_state import StateOfParts, names_of_weights
 from hpctrain.parallel.state import Segment, StateSource, read_elements
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -106,7 +106,7 @@ class MovingAverage:
                 own = on_host(parts[number])
                 values = np.empty(len(array), own.dtype)
                 values[self._held[number]] = own
-                all_gather(comm, [values[cut] for cut in self._cuts[number]])
+                Route(comm).all_gather([values[cut] for cut in self._cuts[number]])
                 library_of(array).from_host(values, array)
         comm.idle_barrier()
 

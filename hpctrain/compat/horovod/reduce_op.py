@@ -8,7 +8,7 @@ from enum import Enum
 
 import numpy as np
 
-from hpctrain.collectives.all_reduce.ring import ring_steps
+from hpctrain.collectives import by_size
 from hpctrain.comm.communicator import Communicator, Steps
 from hpctrain.comm.operation import Op
 from hpctrain.compat.horovod.adasum import adasum_steps
@@ -72,5 +72,5 @@ class Reduction:
             if self.op is ReduceOp.Adasum:
                 yield from adasum_steps(comm, array.reshape(-1))
             else:
-                yield from ring_steps(comm, array, self.op.pairwise)
+                yield from by_size.all_reduce_steps(comm, array, self.op.pairwise)
             self.scaling.apply(array)

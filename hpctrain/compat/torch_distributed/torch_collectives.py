@@ -9,9 +9,9 @@ from typing import Protocol
 import numpy as np
 import torch
 
+from hpctrain.collectives import by_size
 from hpctrain.collectives.agreement import DifferentCallsError, MatchedMessages, fingerprint, matched_all_reduce
 from hpctrain.collectives.all_gather import all_gather_steps, all_gather_text_steps
-from hpctrain.collectives.all_reduce.ring import ring_steps
 from hpctrain.collectives.all_to_all import all_to_all_steps
 from hpctrain.collectives.node_collectives import OpenArray, check_sizes
 from hpctrain.collectives.reduce_scatter import reduce_scatter_steps
@@ -98,10 +98,10 @@ class MessageCollectives:
         return all_gather_text_steps(self._comm, text)
 
     def all_reduce(self, words: str, tensor: torch.Tensor, reduction: TorchReduction, own: OpenArray) -> Steps[None]:
-        """Uses a ring, for any memory."""
+        """Chooses by size, for any memory."""
         yield from self.barrier(words)
         wide = tensor.to(reduction.wide)
-        yield from ring_steps(self._comm, wide.numpy(), reduction)
+        yield from by_size.all_reduce_steps(self._comm, wide.numpy(), reduction)
         if wide is not tensor:
             tensor.copy_(wide)
 

@@ -14,9 +14,9 @@ from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import astype
 from hpctrain.collectives import by_size, direct
 from hpctrain.collectives.all_to_all import all_to_all, all_to_all_steps
-from hpctrain.collectives.device.transport import DeviceTransport
+from hpctrain.collectives.device.transport import DeviceTransport, Message
 from hpctrain.collectives.group import Group
-from hpctrain.comm.communicator import Communicator, Steps, run
+from hpctrain.comm.communicator import Communicator, Steps, run, wait_for
 from hpctrain.comm.operation import Op
 from hpctrain.compress.build import build_compressor
 from hpctrain.compress.compressor import Collectives, Compressor
@@ -106,6 +106,12 @@ class GroupCollectives:
             all_to_all(self._group.comm, outgoing, incoming)
         yield from ()
 
+    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Steps[None]:
+        """Over MPI."""
+        with self._group.traffic.timed():
+            wait_for(Route(self._group.comm).exchange(sends, receives))
+        yield from ()
+
 
 class BackgroundCollectives:
     """Implements `Collectives` on a separate channel, for tasks that run while the main thread computes."""
@@ -138,6 +144,10 @@ class BackgroundCollectives:
             return direct.all_to_all_steps(self._channel, outgoing, incoming)
         return all_to_all_steps(self._channel, outgoing, incoming)
 
+    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Steps[None]:
+        """By the route."""
+        yield from self._route.exchange(sends, receives)
+
 
 class TransportCollectives:
     """Implements `Collectives` for buffers on a device, by a route and its transport."""
@@ -161,6 +171,10 @@ class TransportCollectives:
         """Uses one group of messages."""
         ranks = range(self.size)
         yield self._transport.exchange([*zip(outgoing, ranks, strict=True)], [*zip(incoming, ranks, strict=True)])
+
+    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> Steps[None]:
+        """By the route."""
+        yield from self._route.exchange(sends, receives)
 
 
 def compressor_of(settings: Parallel, seed: int, number: int, like: Any, places: Places) -> Compressor:

@@ -46,6 +46,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "optimizer": {"shard": "optimizer"},
     "gradients": {"shard": "gradients"},
     "parameters": {"shard": "parameters"},
+    "hybrid": {"shard": "gradients", "shard_group": "node"},
     "central": {"strategy": "central"},
     "servers": {"strategy": "parameter_server", "num_servers": 1},
     "hashed": {"strategy": "parameter_server", "num_servers": 1, "keys": "hash"},
@@ -272,3 +273,31 @@ def test_nodes_that_compress_linearly_train_like_ranks_that_do(
         placed.close()
     for name, expected in found[1].items():
         np.testing.assert_allclose(found[0][name], expected, rtol=1e-7, atol=1e-10, err_msg=name)
+
+
+@pytest.mark.many_cases
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("way", ["strategy=central", "strategy=parameter_server", "shard=optimizer"])
+def test_nodes_continue_with_the_compression_errors_of_single_ranks(
+    world: World, repository: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    """`random_k` is linear, so it does not matter who compresses. The third start finds the errors of nodes."""
+    monkeypatch.setattr(os, "fsync", lambda file: None)
+    comm, settings = world.group.comm, [f"parallel.{way}", "parallel.compression=random_k"]
+
+    def run(name: str, num_nodes: int, first: int, last: int) -> dict[str, np.ndarray]:
+        placed = Group(SeveralNodes(comm.split(0, comm.rank), num_nodes))
+        trainer = make_trainer(
+            replace(world, group=placed, comm=placed.comm), repository, folder / name, settings, last
+        )
+        if first:
+            assert resume(trainer, read(folder / name / "checkpoints" / f"step-{first:08d}", placed.comm)) == ()
+        trainer.fit()
+        found = SavedState.of(placed, trainer.synchronizer).values
+        trainer.plan.close()
+        placed.close()
+        return found
+
+    run("broken", 1, 0, STEPS)
+    run("broken", 2, STEPS, 2 * STEPS)
+    torch.testing.assert_close(run("broken", 2, 2 * STEPS, 3 * STEPS), run("unbroken", 1, 0, 3 * STEPS))

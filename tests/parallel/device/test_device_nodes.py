@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from typing import Any
 
@@ -150,6 +151,17 @@ def test_errors_of_single_ranks_become_those_of_nodes(group: Group, nodes: Group
 
 
 def test_payloads_that_exceed_dense_gradients_are_named(group: Group, device: Any) -> None:
-    ours = Training(group, device, compression="top_k", compression_ratio=1.0)
-    assert f"top_k saves no bytes between {group.size} ranks, only up to 1" in ours.synchronizer.plan.notes[0]
+    with warnings.catch_warnings(record=True) as told:
+        warnings.simplefilter("always")
+        ours = Training(group, device, compression="top_k", compression_ratio=1.0)
+    expected = f"top_k saves no bytes between {group.size} ranks, only up to 1"
+    assert any(expected in str(warning.message) for warning in told) == (group.rank == 0)
     assert_same_steps(ours, Training())
+
+
+def test_sixteen_bits_of_many_ranks(nodes: Group, device: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpctrain.compress.half._MOST_PEERS", 0)
+    monkeypatch.setattr("hpctrain.compress.half.prefers_ring", lambda *_: False)
+    ours = Training(nodes, device, compression="fp16", gradient_sync="replicated")
+    for found, expected in zip(ours.backward(), Training().backward(), strict=True):
+        assert 0 < (found - expected).norm() < 2**-9 * expected.norm()

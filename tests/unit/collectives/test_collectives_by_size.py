@@ -13,6 +13,8 @@ from hpctrain.collectives import array_steps, by_size
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.communicator import run as run_steps
 from hpctrain.comm.operation import Op
+from hpctrain.compress.half import Bf16, Fp16, Half
+from hpctrain.parallel.data.averaging import BackgroundCollectives
 
 
 def traced_mean(size: int, length: int) -> list[MessageTrace]:
@@ -51,3 +53,22 @@ def test_arrays_of_different_lengths_are_gathered_in_logarithmic_steps(size: int
         return tracing.trace.steps
 
     assert max(run(size, on_rank, rendezvous=True)) == 2 * ceil(log2(size))
+
+
+@pytest.mark.parametrize(("half", "precision"), [(Bf16(), 2**-8), (Fp16(), 2**-11)])
+def test_many_ranks_average_sixteen_bits_in_logarithmic_steps_and_lose_nothing(half: Half, precision: float) -> None:
+    """The sum of any three of these numbers is too large for fp16."""
+    size, length = 37, 100
+    values = np.random.default_rng(0).uniform(30_000, 60_000, (size, length))
+
+    def on_rank(comm: Communicator) -> tuple[np.ndarray, np.ndarray, MessageTrace]:
+        tracing, owed, mean = TracingCommunicator(comm), values[comm.rank].copy(), np.empty(length)
+        run_steps(half.average(owed, mean, BackgroundCollectives(tracing)))
+        return mean, owed, tracing.trace
+
+    means, errors, traces = zip(*run(size, on_rank, rendezvous=True), strict=True)
+    assert len({mean.tobytes() for mean in means}) == 1
+    np.testing.assert_allclose(means[0], values.mean(0), rtol=7 * precision)  # rounded at most 7 times
+    np.testing.assert_allclose(means[0] + np.mean(errors, 0), values.mean(0), rtol=1e-13)
+    assert max(trace.steps for trace in traces) == 12
+    assert sum(trace.bytes_sent for trace in traces) == half.wire_bytes(length, 8, size)

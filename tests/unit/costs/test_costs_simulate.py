@@ -47,7 +47,7 @@ def test_so_do_a_broadcast_and_half_a_ring(size: int) -> None:
 @pytest.mark.parametrize("num_nodes", [1, 2, 3, 8])
 @pytest.mark.parametrize("ranks_per_node", [2, 3, 8])
 def test_hierarchical_takes_memory_and_a_ring_whose_port_all_slices_share(num_nodes: int, ranks_per_node: int) -> None:
-    num_bytes = 1e6
+    num_bytes = 4e6  # long enough for a ring
     schedule = all_reduce("hierarchical", num_nodes * ranks_per_node, num_bytes, ranks_per_node)
     memory = shared_path(ranks_per_node, num_bytes).seconds(5e-7, 2e-12)
     ring = predict("ring", num_nodes, num_bytes / ranks_per_node, ALPHA, BETA * ranks_per_node)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
 from hpctrain.arrays.packing import Packing
 from hpctrain.arrays.portable import empty
 from hpctrain.collectives.group import Group
@@ -62,7 +64,7 @@ class CentralGradients(PrivateGradientBuffers):
 
     def add_owners(self, number: float) -> float:
         """The number of rank 0, which owns everything; the others have 0."""
-        return sum(self._group.comm.gather_objects(number))
+        return float(self._group.all_reduce(np.array([number]))[0])
 
 
 class CompressedCentralGradients(CompressionErrors, CentralGradients):

@@ -145,8 +145,8 @@ class GradientsToServers(PushCodec, PrivateGradientBuffers):
         ]
 
     def add_owners(self, number: float) -> float:
-        """The sum over servers, in rank order; other ranks own nothing."""
-        return sum(self._group.comm.gather_objects(number))
+        """The sum over servers; other ranks own nothing."""
+        return float(self._group.all_reduce(np.array([number]))[0])
 
 
 class WeightsFromServers(PrivateWeights, OneModel):
