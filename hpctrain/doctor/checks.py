@@ -136,6 +136,18 @@ def cores(found: Diagnostics) -> tuple[Status, str]:
     return Status.OK, "; ".join(f"{host.name}: {count(host.cores, 'core')}" for host, _ in by_node(found.hosts))
 
 
+def bfloat16(found: Diagnostics) -> tuple[Status, str]:
+    """Whether the processors compute in it, which no job does by default."""
+    kinds = {host.bfloat16 for host in found.hosts}
+    if "" in kinds:
+        where = "some of these processors" if len(kinds) > 1 else "this processor"
+        return Status.OK, f"no instructions on {where}: without GPUs, keep training.precision=full"
+    return Status.OK, (
+        f"{', '.join(sorted(kinds))}, not used by default: try training.precision=bf16_mixed, or "
+        'distribute(..., precision="bf16_mixed")'
+    )
+
+
 def threads(found: Diagnostics) -> tuple[Status, str]:
     """Threads of all ranks against the cores of their node."""
     each = found.preparation.threads
@@ -249,6 +261,7 @@ _CHECKS: tuple[Callable[[Diagnostics], tuple[Status, str]], ...] = (
     launcher,
     nodes,
     cores,
+    bfloat16,
     threads,
     shared_memory,
     network,

@@ -94,9 +94,14 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         raise DataError(f"{path} is damaged: it must contain the sections {', '.join(sections())}")
     settings = {f"{section}.{key}": value for section, table in content.items() for key, value in table.items()}
     is_first = version is None and "data.source" in settings and "data.header" not in settings
+    is_early_mixed = settings.get("training.precision", "full") != "full" and "training.channels_last" not in settings
     return JobRecord(
         path,
-        {**_when_lacking(settings), **settings, **(_of_first_release(settings) if is_first else {})},
+        {
+            **_when_lacking(settings),
+            **settings,
+            **(_compressing_by_rank(settings) if is_first or is_early_mixed else {}),
+        },
         {f"parallel.{key}": value for key, value in asked.items()},
         str(origin.get("working_directory", "")),
         is_first,
@@ -116,6 +121,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.labelled"] = True
     if "data.source" in settings:
         values["data.order"] = "sorted"
+    if "training.epochs" in settings:
+        values["training.channels_last"] = False
     if settings.get("data.source") == "hdf5":
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:
@@ -123,8 +130,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _of_first_release(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Today's values for recorded ones that meant something else in 3835b1a."""
+def _compressing_by_rank(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Today's values for recorded ones that meant something else in 3835b1a, and in 16 bits up to ef529ebf."""
     names = ("strategy", "gradient_sync", "shard")
     compresses = settings.get("parallel.compression", "none") != "none"
     if compresses and [settings.get(f"parallel.{key}") for key in names] == ["all_reduce", "auto", "none"]:

@@ -35,6 +35,7 @@ class Host:
     gpus: tuple[str, ...]  # names
     links: dict[str, int]  # speed of active network interfaces in Mbit/s, without loopback
     boot: str = ""  # boot id of its kernel: the same for nodes that are containers on one machine
+    bfloat16: str = ""  # see `bfloat16_instructions`
 
 
 def look_at_host() -> Host:
@@ -48,6 +49,7 @@ def look_at_host() -> Host:
         gpus=gpu_names(),
         links=link_speeds(),
         boot=boot_id(),
+        bfloat16=bfloat16_instructions(),
     )
 
 
@@ -94,12 +96,22 @@ def boot_id(file: Path = Path("/proc/sys/kernel/random/boot_id")) -> str:
 
 def cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
     """Name of the processor, or of its architecture if unknown."""
+    return _first_value(cpuinfo, "model name") or platform.processor() or platform.machine()
+
+
+def bfloat16_instructions(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
+    """Name of the processor's fastest instructions for products in bfloat16; empty if it has none."""
+    flags = _first_value(cpuinfo, "flags", "Features").split()
+    names = {"amx_bf16": "AMX", "avx512_bf16": "AVX512-BF16", "bf16": "Arm BF16"}
+    return next((name for flag, name in names.items() if flag in flags), "")
+
+
+def _first_value(cpuinfo: Path, *keys: str) -> str:
     try:
-        lines = cpuinfo.read_text(errors="replace").splitlines()
+        with cpuinfo.open(errors="replace") as lines:
+            return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), "")
     except OSError:
-        lines = []
-    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return next(names, platform.processor() or platform.machine())
+        return ""
 
 
 def gpu_names() -> tuple[str, ...]:

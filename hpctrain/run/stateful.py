@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable, Mapping, MutableMapping, MutableSequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, MutableSequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -88,3 +89,12 @@ def seed_generator(name: str, seed: int) -> None:
         sys.modules["torch"].default_generator.manual_seed(seed)
     else:
         sys.modules["torch"].cuda.manual_seed(seed)
+
+
+@contextmanager
+def generators_kept() -> Iterator[None]:
+    """Context after which the global random generators are as before."""
+    with ExitStack() as undo:
+        for generator in global_generators().values():
+            undo.callback(generator.set, generator.get())
+        yield

@@ -8,8 +8,10 @@ from typing import Any
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
+from hpctrain.job.composition import check_composition
 from hpctrain.job.metrics import metrics_of
 from hpctrain.job.settings import Job
+from hpctrain.launch.host import bfloat16_instructions
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
@@ -17,6 +19,7 @@ from hpctrain.train.balance import Balance
 from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.built_in_task import BuiltInTask
 from hpctrain.train.engines.build_engine import import_library
+from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import agreed_room, check_threads, size_check
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.forecast.workload import Workload
@@ -92,7 +95,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         numbers=part.numbers,
         has_perplexity="perplexity" in metrics_of(job),
         expected=part.expected,
-        notes=(*plan.notes, *notes, *part.notes),
+        notes=(*plan.notes, *notes, *part.notes, *_unused_bfloat16(job, part.engine)),
         balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
         retries=part.retries,
         callbacks=part.callbacks,
@@ -109,6 +112,16 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
         return task_workload_alone(job)
     data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
     return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
+
+
+def _unused_bfloat16(job: Job, engine: Engine) -> list[str]:
+    """A note, if this processor computes in bfloat16 and the job could, but does not."""
+    if job.training.precision != "full" or engine.device != "cpu" or not (instructions := bfloat16_instructions()):
+        return []
+    mixed = job.model_copy(update={"training": job.training.model_copy(update={"precision": "bf16_mixed"})})
+    if any(check_composition(mixed)) or any(weights.dtype.itemsize == 2 for weights in engine.module.parameters()):
+        return []
+    return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
 
 
 def _user_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:

@@ -21,7 +21,7 @@ from hpctrain.job.settings import Job, Parallel
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layout.mesh import Mesh
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.divisible import Blocks
+from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.model_state import ModelState
@@ -79,7 +79,7 @@ class BuiltInTask:
             job.comm,
             seed=job.run.seed,
             choose_cut=cut.choose,
-            optimizer_of=builder.optimizer_of,
+            optimizer_of=lambda stage: builder.optimizer_of(self._with_memory_format(stage, job, data, mesh)),
             read_gradients=False,
             warn=run.note,
         )
@@ -123,6 +123,18 @@ class BuiltInTask:
             notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [],
             retries=self._retries if is_remote else None,
         )
+
+    def _with_memory_format(self, stage: Stage, job: Job, data: OpenedData, mesh: Mesh) -> Stage:
+        if job.model.engine == "torch" and self._run.device.type == "cpu":
+            import torch
+
+            from hpctrain.train.engines.torch_channels_last import TRIAL_SAMPLES, choose_memory_format
+
+            shape, generator = (TRIAL_SAMPLES, *data.train.sample_shape), torch.Generator().manual_seed(0)
+            choose_memory_format(
+                stage.model, lambda: torch.rand(shape, generator=generator), job.training, job.parallel, mesh
+            )
+        return stage
 
 
 @dataclass

@@ -79,6 +79,11 @@ class Training(Section):
     checkpoint_activations: bool = Field(
         False, description="torch: store only the inputs of each block, and recompute the rest in the backward pass"
     )
+    channels_last: bool = Field(
+        True,
+        description="torch on CPUs: let 2-D convolutions use this memory format, where it is faster and changes only "
+        "the rounding",
+    )
     compile: bool = Field(False, description="torch: compile the model with torch.compile; the first steps are slow")
     reproducible: bool = Field(
         False,

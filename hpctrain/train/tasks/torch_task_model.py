@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -17,7 +16,7 @@ from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.run.stateful import global_generators, seed_generator
+from hpctrain.run.stateful import seed_generator
 from hpctrain.tracing.torch_deferred_init import allow_moves, deferred_init, stand_in, standing_in
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
@@ -30,15 +29,6 @@ def seeded(seed: int, make: Callable[[], Any]) -> Any:
     for name in ("python", "numpy", "torch"):
         seed_generator(name, seed)
     return make()
-
-
-@contextmanager
-def generators_kept() -> Iterator[None]:
-    """Context after which the global random generators are as before."""
-    with ExitStack() as undo:
-        for generator in global_generators().values():
-            undo.callback(generator.set, generator.get())
-        yield
 
 
 def create_module(

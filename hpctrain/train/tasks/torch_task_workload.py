@@ -37,6 +37,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
+from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_deferred_init import standing_in
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
@@ -48,7 +49,6 @@ from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import (
     checked_inputs,
     create_module,
-    generators_kept,
     optimizer_of,
     seeded,
     try_out,

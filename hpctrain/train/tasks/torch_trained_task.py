@@ -16,11 +16,12 @@ from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
 from hpctrain.run.model_state import ArraysBelow
 from hpctrain.run.state_tree import decode
+from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
 from hpctrain.train.tasks.torch_task_engine import on_device
-from hpctrain.train.tasks.torch_task_model import generators_kept, seeded
+from hpctrain.train.tasks.torch_task_model import seeded
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,18 +18,21 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribute import distribute_with
+from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
+from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.engines.torch_compile import compile_in_place
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
-from hpctrain.train.task import Callback, Task
+from hpctrain.train.task import Callback, Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
@@ -46,6 +50,7 @@ class UserTask:
     def __init__(self, job: Job, run: Run, task: Task | None) -> None:
         """`task`: default: that of `task.factory`."""
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
+        self._returns_model = task is not None  # to the script that has called `fit`
         self._device = self._ranks.each(lambda: run.device)
         self._task = self._ranks.each(lambda: task or seeded(run.seed, partial(create_task, job, self._ranks)))
         self._ranks.each(lambda: check_methods(self._task, job))
@@ -86,6 +91,7 @@ class UserTask:
         example = ranks.each(lambda: prepare(data.train.example.targets))
         terms = ranks.each(lambda: try_out(task, module, example))
         optimizer, base_lr = ranks.each(lambda: optimizer_of(task, module, job.optimizer))
+        ranks.each(lambda: self._choose_memory_format(module, optimizer, example, job, mesh))
         check_lr_factors(job.optimizer.lr_factors, module, ranks)
         inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
         accumulate = num_accumulated(job.training, run.world.size, len(data.train))
@@ -140,6 +146,20 @@ class UserTask:
             expected=expected,
             callbacks=callbacks,
         )
+
+    def _choose_memory_format(self, module: Any, optimizer: Any, example: Any, job: Job, mesh: Mesh) -> None:
+        """Only if all code that gets the model can be tried: `view(-1)` and safetensors refuse channels_last."""
+        task = self._task
+        if self._returns_model or overrides(task, "step") or overrides(task, "callbacks"):
+            return
+        if why_not_sharded(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
+            return
+        if choose_memory_format(module, lambda: task.inputs(example), job.training, job.parallel, mesh):
+            try:
+                with generators_kept():
+                    try_out(copy(task), module, example)
+            except Exception:  # its loss or metrics need the usual format
+                set_memory_format(module, torch.contiguous_format)
 
     def _forecast(self, job: Job, data: TaskData, fits: SizeCheck) -> MeshStep:
         """Of a step, with the cut that `distribute` will choose."""

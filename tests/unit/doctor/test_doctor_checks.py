@@ -169,3 +169,9 @@ def test_slingshot_needs_a_plugin_that_can_be_loaded(tmp_path: Path) -> None:
     (tmp_path / "cxi" / "cxi0").mkdir(parents=True)
     assert network_without_plugin("absent", tmp_path) == "Slingshot"
     assert network_without_plugin("libm.so.6", tmp_path) == ""
+
+
+def test_bfloat16_is_advised_only_if_all_nodes_have_it() -> None:
+    new = replace(NODE, name="node2", bfloat16="AMX")
+    assert finding(launched(1, (new,)), "bfloat16").words.startswith("AMX, not used by default: try training.precision")
+    assert finding(launched(2, (new, NODE)), "bfloat16").words.startswith("no instructions on some of these")
