@@ -2,23 +2,62 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import secrets
 import socket
 from contextlib import suppress
+from functools import cache
+from pathlib import Path
 
-from torch._C._distributed_c10d import Store, TCPStore
+from torch._C._distributed_c10d import FileStore, PrefixStore, Store, TCPStore
 
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.shared_memory import anonymous, identity, open_file
 from hpctrain.errors import EnvironmentProblem
 
 _SECONDS_TO_CONNECT = 2.0  # for each address of rank 0
+_SIOCGIFADDR = 0x8915  # netdevice(7)
+_open_for_good = cache(open_file)  # a FileStore opens its path in each call, until torch destroys it
 
 
 def common_store(comm: Communicator, num_nodes: int) -> Store:
-    """A TCPStore on rank 0, at a free port. All ranks; raises EnvironmentProblem on all if one cannot reach it."""
+    """An empty store. All ranks; raises EnvironmentProblem on all if one cannot reach it."""
+    store = _memory_store(comm) if num_nodes == 1 else None
+    return _tcp_store(comm, num_nodes) if store is None else store
+
+
+def _memory_store(comm: Communicator) -> Store | None:
+    """A FileStore in the memory of rank 0, which no other user can join. None if a rank cannot open it."""
+    offer = None
+    with suppress(OSError):
+        offer = None if comm.rank else (*_own_file(os.getpid()), secrets.token_hex(8))
+    if (offer := comm.gather_objects(offer)[0]) is None:
+        return None
+    path, expected, prefix = offer
+    descriptor, _ = _open_for_good(path, expected)
+    if not all(comm.gather_objects(descriptor >= 0)):
+        return None
+    return PrefixStore(prefix, FileStore(f"/proc/self/fd/{descriptor}", -1))
+
+
+@cache
+def _own_file(pid: int) -> tuple[str, str]:
+    """The path and the identity of the one file for all stores of this process."""
+    descriptor, path = anonymous()
+    return path, identity(descriptor)
+
+
+def _tcp_store(comm: Communicator, num_nodes: int) -> Store:
+    """On rank 0, at a free port. It has no authentication, so on one node it listens only on loopback."""
     server, addresses = None, []
-    if comm.rank == 0:
+    if comm.rank == 0 and num_nodes == 1:
+        listener = socket.create_server(("127.0.0.1", 0))
+        addresses = [listener.getsockname()]
+        server = TCPStore(*addresses[0], is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+    elif comm.rank == 0:
         server = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
-        addresses = [("localhost", server.port)] if num_nodes == 1 else [(a, server.port) for a in _addresses()]
+        addresses = [(address, server.port) for address in _addresses()]
     addresses = comm.gather_objects(addresses)[0]
     for host, port in addresses if server is None else ():
         with suppress(OSError):
@@ -34,11 +73,12 @@ def common_store(comm: Communicator, num_nodes: int) -> Store:
 
 
 def _addresses() -> list[str]:
-    """The addresses of this host: by its name, and the source address of its messages."""
+    """The addresses of this host: by its name, and that of the interface of its default route."""
     found = [socket.gethostname()]
     with suppress(OSError):
         found += [str(address[0]) for *_, address in socket.getaddrinfo(found[0], None, type=socket.SOCK_STREAM)]
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect(("198.51.100.1", 9))  # sends nothing
-        found.append(probe.getsockname()[0])
+        for interface, destination, *_ in map(bytes.split, Path("/proc/net/route").read_bytes().splitlines()):
+            if destination == b"00000000":
+                found.append(socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, interface.ljust(40, b"\0"))[20:24]))
     return list(dict.fromkeys(found))

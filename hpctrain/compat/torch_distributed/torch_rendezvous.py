@@ -59,7 +59,7 @@ class MpiStore(Store):
     """Replaces the empty store that torch creates for the backend "mpi": groups of other backends need one."""
 
     def __new__(cls) -> Any:
-        """A TCPStore of all ranks, which must all call."""
+        """A store of all ranks, which must all call."""
         return meet_at_store(init())[0]
 
 
@@ -97,5 +97,5 @@ def env_rendezvous(original: Callable[..., Rendezvous]) -> Callable[..., Rendezv
 
 
 def meet_at_store(world: Group) -> tuple[Store, int, int]:
-    """A TCPStore on rank 0, at a free port; returned with this rank and the number of ranks. All ranks."""
+    """A store on rank 0; returned with this rank and the number of ranks. All ranks."""
     return common_store(world.comm, world.num_nodes), world.rank, world.size
