@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from hpctrain.errors import NonFiniteLossError as NonFiniteLossError
     from hpctrain.errors import Preempted as Preempted
     from hpctrain.errors import SettingsError as SettingsError
+    from hpctrain.errors import SignatureError as SignatureError
     from hpctrain.job.load import load_job as load_job
     from hpctrain.job.settings import Job as Job
     from hpctrain.launch.world import init as init
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.run.run import Run as Run
     from hpctrain.run.stream_reader_id import stream_part as stream_part
+    from hpctrain.signing import verify_signature as verify_signature
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.fit import fit as fit
     from hpctrain.train.task import Callback as Callback
@@ -77,6 +79,7 @@ _HOMES = {
     "NonFiniteLossError": "hpctrain.errors",
     "Preempted": "hpctrain.errors",
     "SettingsError": "hpctrain.errors",
+    "SignatureError": "hpctrain.errors",
     "load_job": "hpctrain.job.load",
     "Job": "hpctrain.job.settings",
     "init": "hpctrain.launch.world",
@@ -106,6 +109,7 @@ _HOMES = {
     "Callback": "hpctrain.train.task",
     "fit": "hpctrain.train.fit",
     "load_model": "hpctrain.train.trained_model",
+    "verify_signature": "hpctrain.signing",
     "__version__": "hpctrain.version",
 }
 

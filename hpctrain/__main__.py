@@ -24,6 +24,7 @@ _COMMANDS = {
     "watch": "show how a run goes",
     "flight": "show what each rank was doing when a run hung or died",
     "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",
+    "signature": "sign a model with a key, and verify it",
     "key": "create a key for encryption, or rotate that of a run or of data",
 }
 

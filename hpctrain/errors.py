@@ -51,6 +51,10 @@ class ModelError(InputError):
     """A model cannot be built: unknown factory, or shapes that do not fit the data."""
 
 
+class SignatureError(InputError):
+    """A model cannot be signed, or does not match its signature."""
+
+
 class EnvironmentProblem(InputError):
     """Something that the job needs is missing: a GPU, a package, or an MPI that matches the launcher."""
 

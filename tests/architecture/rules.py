@@ -19,6 +19,7 @@ Rule = Callable[[Codebase], Iterator[str]]
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
 BASE = {"errors", "deprecated", "version", "formatting", "plotting", "printable", "system_calls", "url", "whole_file"}
 BASE |= {"encryption"}
+BASE |= {"access", "signing"}
 MAY_IMPORT = {
     "encryption": set(),
     "layout": set(),
@@ -84,6 +85,7 @@ HEAVY = {
     "wandb",
     "transformers",
     "peft",
+    "model_signing",
     "prometheus_client",
 }
 

@@ -67,12 +67,16 @@ def wheel(source, tmp_path_factory):
     return wheel
 
 
-def install(requirement, folder):
-    """A fresh virtual environment with that requirement and what it declares, in the versions that the tests have."""
-    venv.create(folder, symlinks=True)
+def write_constraints(folder):
     names = {package.name for package in metadata.distributions()} - {"hpctrain"}
     pins = (f"{name}=={metadata.version(name).partition('+')[0]}\n" for name in names)
     (folder / "constraints.txt").write_text("".join(pins))
+
+
+def install(requirement, folder):
+    """A fresh virtual environment with that requirement and what it declares, in the versions that the tests have."""
+    venv.create(folder, symlinks=True)
+    write_constraints(folder)
     pip = (sys.executable, "-m", "pip", "--python", folder / "bin" / "python")
     call(*pip, "install", "--no-compile", "-c", "constraints.txt", requirement, cwd=folder)
     return folder
@@ -152,6 +156,7 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "study houses.toml --ranks 1,2 --mode strong --steps 25 --repeats 1 --out study": "report.html",
         f"watch --once {run}": "completed",
         f"flight {run}": "rank",
+        "signature --help": "keygen",
         f"checkpoint verify {run}": "whole",
     }
     commands = re.findall(r"^  (\w+)  ", shell("hpctrain --help"), re.MULTILINE)
@@ -159,6 +164,27 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
     for line, expected in expected_output.items():
         assert expected in shell(f"hpctrain {line}"), line
     assert "<svg" in (tmp_path / "study" / "report.html").read_text()
+
+
+@pytest.mark.slow
+def test_it_is_installed_offline_from_a_folder_of_wheels(wheel, hosts, launch, tmp_path):
+    extras = "[mpi,encryption,signing]"
+    write_constraints(tmp_path)
+    call(
+        sys.executable, "-m", "pip", "wheel", "-w", "wheels", "-c", "constraints.txt", f"{wheel}{extras}", cwd=tmp_path
+    )
+    lines = [
+        "PATH=$PATH:/usr/sbin:/sbin ip link set lo up",
+        f"{sys.executable} -m venv env",
+        f"env/bin/pip install --no-compile --no-index --find-links wheels 'hpctrain{extras}'",
+        "env/bin/mpirun -n 2 env/bin/hpctrain train model.engine=numpy training.max_steps=2 run.dir=run",
+        "env/bin/hpctrain signature keygen lab",
+        "env/bin/hpctrain checkpoint export run weights --sign lab",
+        "env/bin/hpctrain signature verify weights --key lab.pub",
+    ]
+    offline = ("unshare", "--net", "sh", "-c", " && ".join(lines))
+    assert launch(*offline, venv=tmp_path / "env", cwd=tmp_path, env=WITHOUT_CHECKOUT, timeout=SECONDS).returncode == 0
+    assert summary(tmp_path / "run")["world_size"] == 2
 
 
 @pytest.mark.slow
