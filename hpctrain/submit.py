@@ -62,7 +62,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             _warn("the option --signal has no effect: the script needs its own; set its time with --warn-seconds")
         if given.dry_run:
             return 0
-        return _submit(batch, site, script, given.follow)
+        with batch.access.umask():  # Slurm creates the log with that of sbatch
+            return _submit(batch, site, script, given.follow)
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)
         return error.exit_code
@@ -125,6 +126,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     first = _of_first_element(request.overrides, given.array)
     job = script.partial_job(first) if script else load_continued(request.job, first, by_mpi=True).job
     refuse_credentials(request.overrides, "a batch script")
+    _ = job.run.access.gid  # refuses a wrong group
     gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
     ranks = given.ranks_per_node or gpus or 1
     overrides = [setting for setting in request.overrides if not setting.startswith("run.dir=")]
@@ -151,6 +153,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         min_ranks=given.min_ranks,
         restarts=given.restarts,
         standby=given.standby,
+        access=job.run.access,
     )
     if script is None:
         check(batch, job.run, job.parallel)
@@ -198,7 +201,7 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
         _warn(f"this job will wait until the nodes have changed: {obstacle}")
     log = Path(batch.log)
     try:
-        log.parent.mkdir(parents=True, exist_ok=True)  # Slurm does not create folders
+        batch.access.make_parents(log)  # Slurm does not create folders
     except OSError as error:
         raise EnvironmentProblem(
             f"the folder of the log, {log.parent}, cannot be created: {error.strerror}; set scratch in the site "
@@ -223,8 +226,9 @@ def _submit(batch: SlurmResources, site: Site, script: str, follows: bool) -> in
 
 def _take_snapshot(job: queue.JobId, target: Path, batch: SlurmResources) -> None:
     """Copy the code while the job is held: its directory is named after the job number."""
+    script = batch.script.target if batch.script and not batch.script.is_module else ""
     try:
-        take_snapshot(target, batch.job, batch.script.target if batch.script and not batch.script.is_module else "")
+        take_snapshot(target, batch.job, script, batch.access)
     except OSError as error:
         queue.cancel(job)
         raise EnvironmentProblem(f"cannot copy the code to {target}, so no job was submitted: {error}") from error

@@ -35,6 +35,7 @@ def memfd_create() -> int:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     if descriptor < 0:
         raise _last_error()
+    os.fchmod(descriptor, 0o600)
     return descriptor
 
 

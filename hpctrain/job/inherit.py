@@ -13,7 +13,9 @@ from hpctrain.job.sections.parallel import AXES
 from hpctrain.job.source import JobSource
 from hpctrain.job.unused import REPLACES, default_of, missing_kind
 
-OF_ONE_START = frozenset({"run.dir", "run.resume", "data.changed", "parallel.error_feedback", "checkpoint.key_command"})
+OF_ONE_START = frozenset(
+    {"run.dir", "run.resume", "run.trust_dir", "data.changed", "parallel.error_feedback", "checkpoint.key_command"}
+)
 """Settings that say how to start or continue this time. They are never inherited."""
 
 _DEGREES = tuple(f"parallel.{axis}" for axis in AXES)

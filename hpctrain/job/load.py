@@ -53,6 +53,8 @@ def validate(source: JobSource, *, is_complete: bool = True) -> tuple[Job, list[
         values[section], wrong = _validate(section, kind, known[section])
         problems += wrong
     job = Job.model_validate(values)
+    if job.checkpoint.is_encrypted or job.privacy.is_on:
+        job = job.model_copy(update={"run": job.run.model_copy(update={"private": True})})
     blamed = {key for problem in problems for key in problem.keys}
     if is_complete:
         problems += [problem for problem in check(job) if not blamed & set(problem.keys)]

@@ -38,6 +38,7 @@ class OpenedRun:
         stall_seconds: its setting.
         ranks_per_replica: the number of ranks must be a multiple of it.
         imports: modules that a standby launch can import; none if that could change the run.
+        private, group: its settings.
     """
 
     dir: str
@@ -47,6 +48,8 @@ class OpenedRun:
     stall_seconds: float
     ranks_per_replica: int = 1
     imports: list[str] = field(default_factory=list)
+    private: bool = False
+    group: str = ""
 
 
 @dataclass

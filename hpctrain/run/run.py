@@ -13,13 +13,14 @@ from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import cached_property, partial
 from math import isnan
-from os import PathLike, fspath
+from os import PathLike, fspath, geteuid
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
+from hpctrain.access import user_name
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.arrays.library import gpu_arrays_of
 from hpctrain.checkpoint.node_memory import NodeSnapshots
@@ -67,6 +68,7 @@ from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.tracked import TrackedState
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.whole_file import write_json, write_whole
 
 if TYPE_CHECKING:
@@ -205,6 +207,10 @@ class Run:
             self._use(run_dir)
             self._until_the_end.callback(self.saver.close)
             checkpoint = self.checkpoint = self._find_checkpoint()
+            if self.world.rank == 0:
+                what = f"continued from step {checkpoint.step}" if checkpoint else "started"
+                log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
+                self._notes += notes_on_access(self.settings.run, run_dir.path)
             self.tracked = TrackedState(self.world, checkpoint, self.note)
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
+from hpctrain.access import Access
 from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, SharedMemoryError, StoreUnavailableError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.directory_lock import hold
@@ -20,6 +21,11 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.whole_file import write_json
 
 log = logging.getLogger("hpctrain")
+
+
+def _hand_to_group(run_dir: RunDir, access: Access) -> None:
+    with suppress(OSError):  # it must not hide the result of the run
+        run_dir.restrict(access)
 
 
 class Session:
@@ -39,7 +45,8 @@ class Session:
 
     def open(self, settings: RunSettings, until_the_end: ExitStack) -> RunDir:
         """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks."""
-        group = self.world.group
+        group, access = self.world.group, settings.run.access
+        until_the_end.enter_context(access.umask())
 
         def create() -> RunDir | None:
             if group.rank:
@@ -48,10 +55,14 @@ class Session:
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
             created.remove_partial_files()
             created.remove_flights()
+            if access.lacks_acl(created.path):
+                created.restrict(access)
+                until_the_end.callback(_hand_to_group, RunDir(created.path.resolve()), access)
             return created
 
         run_dir = self.run_dir = self.world.ranks.collect(create)[0]
         assert run_dir
+        until_the_end.enter_context(access.umask(run_dir.path))
         is_local = group.num_nodes == 1 and all(group.comm.gather_objects(is_on_local_disk(run_dir.path)))
         path = run_dir.rank_log(group.rank)
         # A log of an earlier start is continued, so that its last lines are not taken for those of this one.

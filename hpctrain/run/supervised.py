@@ -37,6 +37,7 @@ class SupervisedRun(Reporter):
         versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
         resumes = settings.run.resume in ("no", "auto")
         self._run = OpenedRun(str(run_dir.path.resolve()), resumes, *versions, settings.comm.stall_seconds)
+        self._run.private, self._run.group = settings.run.private, settings.run.group
         place = len(supervision.runs)
         supervision.runs.append(self._run)
         supervision.link_files_of_mpi()

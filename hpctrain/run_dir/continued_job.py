@@ -15,6 +15,7 @@ from hpctrain.job.settings import Job, Run
 from hpctrain.job.source import JobSource
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.trust import check_writers
 from hpctrain.url import has_hidden_credentials, without_credentials
 
 BackedUpRecord = Callable[[Run, str], JobRecord | None]
@@ -99,6 +100,8 @@ def _record(run: Run) -> JobRecord | None:
         earlier = RunDir(folder.parent)
         if earlier.checkpoints != folder:
             return None
+    # Whether it is private may only be in the record: `RunDir.open` checks again.
+    check_writers(run.model_copy(update={"private": False, "group": ""}), earlier.path, [earlier.job])
     return with_present_paths(read_record(earlier.job)) if earlier.job.exists() else None
 
 

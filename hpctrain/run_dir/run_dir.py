@@ -29,15 +29,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.access import Access
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Storage
 from hpctrain.encryption.cipher import SecretKey
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
+from hpctrain.run_dir.trust import check_owners, check_writers
 from hpctrain.whole_file import why_not_written
 
 RUNS = Path("runs")
@@ -59,13 +62,18 @@ class RunDir:
         """The directory for these settings, created if it does not exist. Only rank 0.
 
         It is run.dir if that is set; for run.resume=auto the newest run of this job with a checkpoint; otherwise, or if
-        there is none, a new one. Raises EnvironmentProblem if it cannot be created.
+        there is none, a new one. Raises EnvironmentProblem if it cannot be created, and see `trust.py`.
         """
         named = cls.named(run)
         path = named.path if named else None
         try:
-            opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now()))
-            opened.checkpoints.mkdir(parents=True, exist_ok=True)
+            opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now(), run.access))
+            opened._check_continued(run)  # before the permissions change
+            run.access.make_folder(opened.path)
+            folders = opened.path, opened.checkpoints, opened.stalls.parent
+            check_owners(run, (entry for folder in folders for entry in folder.glob("*")))
+            opened.restrict(run.access)
+            opened.checkpoints.mkdir(exist_ok=True)
             opened.rank_log(0).parent.mkdir(exist_ok=True)
         except OSError as error:
             where = path or RUNS / run.name
@@ -74,6 +82,23 @@ class RunDir:
                 "set run.dir=... to a writable location"
             ) from error
         return opened
+
+    def _check_continued(self, run: Run) -> None:
+        if run.resume == "auto" and self.has_checkpoint:
+            check_writers(run, self.path, [self.job, self.checkpoints, *self.checkpoints.rglob("*")])
+        elif run.resume not in ("no", "auto"):
+            check_writers(run, Path(run.resume), Path(run.resume).glob("*"))
+
+    def restrict(self, access: Access) -> None:
+        """Set the permissions of the files that the run has so far. Raises OSError."""
+        for path in self._entries() if access else ():
+            access.restrict_tree(path)
+
+    def _entries(self) -> Iterator[Path]:
+        """The user may keep other files here."""
+        yield from (self.job, self.backup, *self.backed_up, self.path / ".lock")
+        yield from (self.steps, self.curves, self.pipeline, self.trace, self.prometheus)
+        yield from (self.checkpoints, self.stalls.parent, self.tensorboard, self.mlflow, self.wandb)
 
     @classmethod
     def named(cls, run: Run) -> RunDir | None:
@@ -237,14 +262,15 @@ class RunDir:
         return self.path / "logs" / "stalls.txt"
 
 
-def _new(folder: Path, now: datetime) -> Path:
+def _new(folder: Path, now: datetime, access: Access) -> Path:
     """Make a directory named after the time, with a number if runs start in the same second."""
     stamp = now.strftime("%Y-%m-%dT%H-%M-%S")
     number = 1
     while True:
         path = folder / (stamp if number == 1 else f"{stamp}-{number}")
         try:
-            path.mkdir(parents=True)
+            access.make_parents(path)
+            path.mkdir(0o700 if access else 0o777)
         except FileExistsError:
             number += 1
         else:

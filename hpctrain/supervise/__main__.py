@@ -9,12 +9,14 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse
+from hpctrain.job.load import validate
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes
 from hpctrain.launch.user_script import UserScript, split_script
@@ -109,7 +111,12 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     name = secrets.token_hex(8)
     is_here = launcher[0] == LOCAL
     folder = memory_of(name) if is_here else Path(run_dir or ".", f".supervisor-{name}").expanduser().absolute()
-    return Supervisor(name, folder, program, policy, nodes)
+    supervisor = Supervisor(name, folder, program, policy, nodes)
+    access = validate(with_file, is_complete=False)[0].run.access
+    supervisor.restrict_output(access)
+    with suppress(OSError), access.umask():  # the guard reports it
+        access.make_parents(folder)
+    return supervisor
 
 
 def _check(given: argparse.Namespace, nodes: Sequence[str]) -> None:

@@ -176,9 +176,14 @@ def _slurm_variables(program: Program, placement: RankPlacement) -> dict[str, st
 def _in_shell(command: Sequence[str], variables: Mapping[str, str], memory: Path) -> list[str]:
     """As one word: mpirun passes no variables to other hosts, and would take an argument ":" for its own."""
     backing = " ".join(f'{name}="${{{name}:-{memory}}}"' for name in _BACKING)
+    root = memory.parent
     lines = [
         'trap "" USR1',
         shlex.join(["export", *(f"{name}={value}" for name, value in variables.items())]),
+        # Others see the name in this command line, and could be the first to create it on a node.
+        f"mkdir -m 700 {root} 2>/dev/null",
+        f"if [ -L {root} ] || {{ [ -e {root} ] && [ ! -O {root} ]; }}",
+        f'then echo "hpctrain: {root} on $(uname -n) belongs to another user" >&2; exit 2; fi',
         f"(umask 077 && mkdir -p {memory}) && export {backing}",
         shlex.join(["exec", *command]),
     ]

@@ -19,6 +19,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hpctrain.access import Access
 from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.errors import HpctrainError, InputError, Preempted
@@ -122,6 +123,7 @@ class Supervisor:
         self._reached = (1, 0)  # the number of runs, and the saved step of the last one
         self._stalled_at: tuple[int, int] | None = None
         self._patience = 1.0
+        self._access = Access()
         self._node_test_seconds = _SECONDS_BEFORE_NODE_TEST
 
     def run(self) -> int:
@@ -146,6 +148,16 @@ class Supervisor:
             self._end_standby()
             guard.watch(self._allocation.nodes)
             guard.close()
+
+    def restrict_output(self, access: Access) -> None:
+        """The first private run decides who can read standard output and error, if these are files: Slurm's log."""
+        if access and not self._access:
+            self._access = access
+            for descriptor in (1, 2):
+                try:
+                    access.restrict(descriptor)
+                except OSError as error:
+                    _said(f"this output cannot be restricted to {access}: {error.strerror}")
 
     def _start(self) -> Launch:
         placement, standby = self._placement(), self._standby
@@ -205,6 +217,8 @@ class Supervisor:
         while True:
             code, now = _wait_a_moment(launch), time.monotonic()
             outcome = Outcome.so_far(launch.files, code, now - started)
+            for run in outcome.runs:  # a script names its settings itself
+                self.restrict_output(Access(run.private, run.group))
             stepless_at = stepless_at if outcome.step else now
             has_stopped = outcome.status == "preempted"
             sound_at = sound_at if (outcome.failure or has_stopped) and not self._program.is_script else now

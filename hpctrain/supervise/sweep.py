@@ -48,6 +48,9 @@ def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
         if time.monotonic() - began > _SECONDS_TO_DIE:
             break
         time.sleep(0.01)
+    with suppress(OSError):
+        if memory_of(name).lstat().st_uid != os.geteuid():  # a stranger's links must not choose what is removed
+            return not dying
     for link in memory_of(name).glob(f"launch-{'*' if launch is None else launch}/mpich_*"):
         with suppress(OSError):
             (MEMORY / link.name).unlink()

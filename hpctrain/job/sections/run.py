@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from hpctrain.access import Access
 from hpctrain.job.sections.section import FilePath, Section, Words
 
 JobName = Annotated[
@@ -29,6 +30,11 @@ class Run(Section):
         "in the newest run directory of this job), or start from the beginning if there is none; or the path of a "
         "checkpoint. Settings that are not given are those of the continued run",
     )
+    private: bool = Field(
+        False, description="only the owner can use the files of the run; always so with encryption or privacy"
+    )
+    group: str = Field("", description="as run.private, but this Unix group can also read and continue the run")
+    trust_dir: bool = Field(False, description="continue the run although strangers can write its directory")
     seed: int = Field(
         0, ge=0, lt=2**32, description="key of all random numbers: initial weights, order of samples, dropout"
     )
@@ -64,3 +70,8 @@ class Run(Section):
         "(server in MLFLOW_TRACKING_URI, or else the run directory); Prometheus (metrics.prom in the run "
         "directory); Weights & Biases (as its variables say, e.g. WANDB_MODE=offline)",
     )
+
+    @property
+    def access(self) -> Access:
+        """Who may use the files of the run."""
+        return Access(self.private, self.group)

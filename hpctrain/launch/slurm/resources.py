@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from hpctrain.access import Access
 from hpctrain.errors import EnvironmentProblem, InputError, MeshError, SettingsError
 from hpctrain.job.settings import Parallel, Run
 from hpctrain.launch.slurm.site import Site
@@ -45,6 +46,7 @@ class SlurmResources:
     min_ranks: int = 0
     restarts: int | None = None
     standby: bool = False
+    access: Access = field(default_factory=Access)  # to the log and the snapshot
 
     @property
     def limit_seconds(self) -> int:

@@ -8,17 +8,20 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.access import Access
 from hpctrain.errors import InputError
 
 _PACKAGE = Path(__file__).parents[2]
 
 
-def take_snapshot(target: Path, job: str, script: str = "") -> None:
+def take_snapshot(target: Path, job: str, script: str = "", access: Access | None = None) -> None:
     """Copy to `target` the Python files below the working directory, hpctrain itself, and a job file or script.
 
     Python environments are left out, and in a git repository the files that git ignores. Raises OSError.
     """
-    target.mkdir(parents=True)
+    access = access or Access()
+    access.make_parents(target)
+    target.mkdir(0o700 if access else 0o777)
     for path in (*_python_files(target), *([place_in_snapshot(script)] if script else [])):
         copy = target / path
         copy.parent.mkdir(parents=True, exist_ok=True)
@@ -27,6 +30,7 @@ def take_snapshot(target: Path, job: str, script: str = "") -> None:
     shutil.copytree(_PACKAGE, target / _PACKAGE.name, ignore=without, dirs_exist_ok=True)
     if job:
         shutil.copy2(job, target / Path(job).name)
+    access.restrict_tree(target)
 
 
 def place_in_snapshot(script: str) -> Path:

@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
 
+from hpctrain.access import Access
 from hpctrain.collectives.broadcast import broadcast
 from hpctrain.comm.communicator import Communicator
 from hpctrain.job.settings import Data, Run
@@ -65,7 +65,7 @@ def stage(comm: Communicator, run: Run, roots: Roots) -> StagedCopies:
     cache = NodeCache(Path(run.stage_dir or tempfile.gettempdir()))
     node = comm.split_by_node()
     leaders = comm.split(int(node.rank > 0), comm.rank)
-    stager = _Stager(comm, node, leaders, cache)
+    stager = _Stager(comm, node, leaders, cache, Access(private=bool(run.access)))
     copies: list[StagedCopy] = []
     notes: list[str] = []
     for kind, folders in asdict(_of_rank_0(comm, roots)).items():
@@ -117,6 +117,7 @@ class _Stager:
     node: Communicator
     leaders: Communicator
     cache: NodeCache
+    access: Access
 
     def stage(self, kind: str, roots: Sequence[Path]) -> tuple[Copy | None, list[str]]:
         """Stage one bundle; return this rank's copy, if there is one, and notes for the user. All ranks."""
@@ -171,8 +172,12 @@ class _Stager:
             return None, str(error)
 
     def _receive(self, listed: _Listed, pieces: Iterator[bytes]) -> tuple[Copy | None, str]:
+        def fill(folder: Path) -> None:
+            unpack(pieces, folder)
+            self.access.restrict_tree(folder)
+
         try:
-            return self.cache.make(listed.name, partial(unpack, pieces)), ""
+            return self.cache.make(listed.name, fill), ""
         except (OSError, tarfile.TarError) as error:
             return None, str(error)
 

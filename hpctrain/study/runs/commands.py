@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, chdir
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.access import Access
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
@@ -46,7 +47,7 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
     if new.dry_run:
         say("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
         return 0
-    with _alone(asked.out):
+    with _alone(asked.out, _access_of(asked)):
         keep_plan(as_asked, asked.out)
         return _run(plan, asked.out, start)
 
@@ -68,7 +69,7 @@ def submit_new(new: NewStudy) -> int:
     if new.dry_run:
         say("\n".join(job.text() for job in jobs), end="")
         return 0
-    with _alone(asked.out):  # released before jobs are submitted, because the first may start immediately and need it
+    with _alone(asked.out, _access_of(asked)):  # released before jobs are submitted: the first may need it at once
         keep_plan(as_asked, asked.out)
     if not jobs:
         _report(plan, asked.out, plan.forecast)
@@ -102,7 +103,7 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
                 plan = continued(plan, out, plan)
                 if job_id := slurm_job_id():
                     keep_nodes(out, job_id, say)
-                with _alone(out):
+                with _alone(out, Access()):  # it keeps its permissions
                     return _run(plan, out, start, old.ranks)
         case "report":
             _report(plan, old.out, asked)
@@ -113,13 +114,18 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
     return 0
 
 
-def _alone(out: Path) -> AbstractContextManager[None]:
+def _access_of(asked: StudyOptions) -> Access:
+    """That of the first private variant: the logs and the report show all of them."""
+    return next(filter(None, (asked.load_job(variant).run.access for variant in asked.variants)), Access())
+
+
+def _alone(out: Path, access: Access) -> AbstractContextManager[None]:
     """The directory of a study, created if needed, after checking that no other process works on this study.
 
     Raises InputError if there is one, and EnvironmentProblem if the directory cannot be created.
     """
     try:
-        out.mkdir(parents=True, exist_ok=True)
+        access.make_folder(out)
     except OSError as error:
         raise EnvironmentProblem(f"the directory {out} cannot be created (in {Path.cwd()}): {error.strerror}") from None
     return hold(out, "wait for its end, or give this study another directory with --out")
