@@ -14,6 +14,18 @@ setup(
     long_description=(here / "README.md").read_text(encoding="utf-8"),
     long_description_content_type="text/markdown",
     license="Apache-2.0",
+    license_files=["LICENSE"],
+    author="The hpctrain developers",
+    keywords=["deep learning", "distributed training", "MPI", "Slurm", "PyTorch", "HPC"],
+    classifiers=[
+        "Development Status :: 4 - Beta",
+        "Environment :: Console",
+        "Intended Audience :: Science/Research",
+        "Operating System :: POSIX :: Linux",
+        "Programming Language :: Python :: 3 :: Only",
+        "Topic :: Scientific/Engineering :: Artificial Intelligence",
+        "Topic :: System :: Distributed Computing",
+    ],
     python_requires=">=3.11",
     # Every folder and file below hpctrain/ (MANIFEST.in), so that a new one needs no line here. `hpctrain new` writes
     # the examples.
