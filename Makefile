@@ -43,7 +43,7 @@ TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: soak test-versions test-oldest test-newest test-system-mpi
+.PHONY: docs soak test-versions test-oldest test-newest test-system-mpi
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -113,10 +113,15 @@ test-oldest test-newest test-system-mpi: test-%: .venv-%/.ready
 test-gpu: $(GPU_READY)  ## the tests that need an NVIDIA GPU: GPU_PYTHON=python3 GPU_EXTRAS=mpi,torch,cupy-cuda13x
 	$(IN_GPU_VENV) python -m pytest -rs -m gpu tests/gpu
 
-check: $(TEST_READY)  ## style, types, architecture rules
+check: $(TEST_READY)  ## style, types, architecture rules, the site and its links
 	$(IN_VENV) ruff check .
 	$(IN_VENV) ruff format --check .
+	$(IN_VENV) mkdocs build
 	$(IN_VENV) $(call SIDE_BY_SIDE,mypy --num-workers 2,python -m pytest tests/architecture)
+
+docs: $(TEST_READY)  ## write the generated pages, and build the site in build/site
+	$(IN_VENV) python scripts/make_reference.py
+	$(IN_VENV) mkdocs build
 
 format: $(TEST_READY)  ## correct the style, where this is automatic
 	$(IN_VENV) ruff check --fix .

@@ -1,0 +1,189 @@
+"""Writes the pages of docs/reference/ that follow from the code: `python scripts/make_reference.py`."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import io
+import os
+import re
+import textwrap
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import hpctrain
+from hpctrain.__main__ import _COMMANDS
+from hpctrain.job.composition_table import mesh_table, table
+from hpctrain.job.describe import expected, sections, written
+
+FOLDER = Path(__file__).parents[1] / "docs" / "reference"
+WIDTH = 100
+
+TOPICS = {
+    "Runs": ["Run", "stream_part"],
+    "Tasks and jobs": ["Task", "Callback", "fit", "load_job", "Job", "load_model"],
+    "Distributing a model": [
+        *("distribute", "consensus", "close", "gradient_norm", "uneven", "state_dict", "load_state_dict"),
+        *("deferred_init", "forward_backward", "predict", "replica", "Plan"),
+    ],
+    "Divided layers": [
+        *("column", "row", "split", "divided", "replicated", "classes", "cross_entropy", "check_placements"),
+    ],
+    "Ranks and collectives": ["init", "Group", "Op"],
+}
+OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier")
+# Their other methods are for the package itself.
+METHODS = {
+    "Run": [
+        *("loader", "track", "epochs", "steps", "mean", "sum", "step", "log", "save", "stop", "note", "warn"),
+        *("name", "dir", "seed", "device"),
+    ],
+    "Group": [
+        *(name + form for form in ("", "_async") for name in OPERATIONS),
+        *("split", "create_group", "shared_array", "device", "close"),
+    ],
+    "Op": [],
+    "Job": [],
+    "Plan": [],
+}
+
+
+def text(words: str) -> str:
+    """Markdown that shows these words, of which those in backticks are code."""
+    pieces = re.split(r"(`[^`]*`)", " ".join(words.split()))
+    escaped = "".join(
+        piece if piece.startswith("`") else re.sub(r"([*|\[]|__)", r"\\\1", piece).replace("<", "&lt;")
+        for piece in pieces
+    )
+    return re.sub(r"\bdocs/([\w/]+)\.md\b", r"[\1](../\1.md)", escaped)
+
+
+def settings() -> Iterator[str]:
+    yield "# Settings"
+    yield (
+        "A job file has a table for each section. On the command line, write `section.key=value`. "
+        "Numbers have [upper limits](../limits.md)."
+    )
+    for name, section in sections().items():
+        rows = ["| setting | default | meaning |", "| --- | --- | --- |"]
+        for key, field in section.model_fields.items():
+            default = written(field.get_default(call_default_factory=True))
+            rows.append(f"| `{name}.{key}` | `{default}` | {text(f'{field.description} ({expected(field)})')} |")
+        yield from (f"## {name}", text(inspect.getdoc(section) or ""), "\n".join(rows))
+
+
+def api() -> Iterator[str]:
+    yield "# Python API"
+    yield 'The names of `import hpctrain`. "All ranks" means that every rank must make the call.'
+    public = {name: getattr(hpctrain, name) for name in hpctrain.__all__ if name != "__version__"}
+    errors = [name for name, value in public.items() if isinstance(value, type) and issubclass(value, BaseException)]
+    if unlisted := public.keys() - {*errors, *(name for names in TOPICS.values() for name in names)}:
+        raise SystemExit(f"add {', '.join(sorted(unlisted))} to TOPICS in {__file__}")
+    for topic, names in TOPICS.items():
+        yield f"## {topic}"
+        for name in names:
+            yield from _entry("###", name, public[name])
+            if isinstance(public[name], type):
+                for key in METHODS.get(name, [key for key in vars(public[name]) if not key.startswith("_")]):
+                    member = getattr(public[name], key)
+                    if inspect.isfunction(member) or isinstance(member, property):
+                        yield from _entry("####", f"{name}.{key}", member)
+    rows = ["| class | base | exit code | meaning |", "| --- | --- | --- | --- |"]
+    for name in errors:
+        error = public[name]
+        meaning = text(error.__doc__.partition("\n\n")[0])
+        rows.append(f"| `{name}` | `{error.__base__.__name__}` | {error.exit_code} | {meaning} |")
+    yield from ("## Errors", "\n".join(rows))
+
+
+def _entry(level: str, name: str, value: Any) -> Iterator[str]:
+    yield f"{level} {name}"
+    function = value.__init__ if name == "Run" else value
+    if inspect.isroutine(function):
+        yield f"```python\n{_signature(name, function)}\n```"
+    yield from _docstring(value)
+    if function is not value:
+        yield from _docstring(function)
+
+
+def _signature(name: str, function: Callable[..., object]) -> str:
+    """From the source, which is the same in every version of Python."""
+    definition: Any = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    for argument in ast.walk(definition.args):
+        if isinstance(argument, ast.arg):
+            argument.annotation = None
+    arguments = re.sub(r"^(self|cls)(, /)?(, )?", "", ast.unparse(definition.args))
+    return textwrap.fill(f"{name}({arguments})", 80, subsequent_indent="    ", break_on_hyphens=False)
+
+
+def _docstring(value: object) -> Iterator[str]:
+    for block in filter(None, re.split(r"\n\n+", inspect.getdoc(value) or "")):
+        head, _, rest = block.partition("\n")
+        if block.startswith("    "):
+            yield f"```text\n{textwrap.dedent(block)}\n```"
+        elif head in ("Args:", "Attributes:"):
+            items = (item.partition(": ") for item in re.split(r"\n(?=\S)", textwrap.dedent(rest)))
+            yield "Arguments:" if head == "Args:" else head
+            yield "\n".join(f"- `{names}`: {text(meaning)}" for names, _, meaning in items)
+        elif block.startswith("- "):
+            yield "\n".join(map(text, re.split(r"\n(?=- )", block)))
+        else:
+            yield text(block)
+
+
+def commands() -> Iterator[str]:
+    yield "# Commands"
+    yield "`hpctrain COMMAND` is the same as `python -m hpctrain.COMMAND`. These are the texts of `--help`."
+    for command in _COMMANDS:
+        shown = _help(command).partition("\n\nAll settings")[0]
+        yield from (f"## {command}", f"```text\n{shown}\n```")
+        if command == "train":
+            yield "See the [settings](settings.md)."
+        for action in _actions(command, shown):
+            if (more := _help(command, action)) not in ("", shown):
+                yield from (f"### {command} {action}", f"```text\n{more}\n```")
+
+
+def _actions(command: str, shown: str) -> list[str]:
+    """The words after a command that may have a help of their own."""
+    listed = re.findall(r"^    ([a-z]+)(?:  |$)", shown, re.MULTILINE)
+    return [*dict.fromkeys([*listed, *re.findall(rf"hpctrain[. ]{command} ([a-z]+)\s", shown)])]
+
+
+def _help(command: str, *action: str) -> str:
+    module = import_module(f"hpctrain.{command}")
+    main = (import_module(f"{module.__name__}.__main__") if hasattr(module, "__path__") else module).main
+    with (
+        patch.dict(os.environ, COLUMNS=str(WIDTH), NO_COLOR="1"),
+        contextlib.redirect_stdout(io.StringIO()) as output,
+        contextlib.redirect_stderr(io.StringIO()),
+        contextlib.suppress(SystemExit),
+    ):
+        main([*action, "--help"])
+    return output.getvalue().rstrip()
+
+
+def combinations() -> Iterator[str]:
+    yield "# What composes with what"
+    yield 'A combination with "no" is refused at the start, with the reason.'
+    yield from ("## Strategies and options", table(), "## Meshes and models", mesh_table())
+
+
+PAGES: Mapping[str, Callable[[], Iterator[str]]] = {
+    f"{make.__name__}.md": make for make in (settings, api, commands, combinations)
+}
+
+
+def page(name: str) -> str:
+    title, *blocks = PAGES[name]()
+    return "\n\n".join([title, "<!-- Written by scripts/make_reference.py: make docs -->", *blocks]) + "\n"
+
+
+if __name__ == "__main__":
+    FOLDER.mkdir(exist_ok=True)
+    for name in PAGES:
+        (FOLDER / name).write_text(page(name), encoding="utf-8")
