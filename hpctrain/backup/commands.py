@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.access import Access
 from hpctrain.backup.identity import all_folders
 from hpctrain.backup.index import write_index
 from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restore, searching
@@ -17,6 +18,7 @@ from hpctrain.checkpoint.best import kept_names
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
+from hpctrain.job.record import read_record
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.user_key import unlocked
@@ -80,8 +82,9 @@ def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
             others = [other for other in all_folders(store) if backup_in(store, other)]
             advice = f": choose one with --run: {', '.join(others)}" if others else ", nor of any other run"
             raise InputError(f"{store.shown} has no backup of {folder or path}{advice}")
-    RunDir.open(Run.model_validate({"dir": str(path)}))
-    with hold(path, "restore into another directory, with --run"):
+    access = read_record(run_dir.job, found.index.job).access if found.index.job else Access()
+    RunDir.open(Run.model_validate({"dir": str(path), "private": access.private, "group": access.group}))
+    with access.umask(path), hold(path, "restore into another directory, with --run"):
         if run_dir.has_checkpoint and not is_backup_of(found, run_dir):
             raise InputError(f"{path} holds checkpoints of another run than {found}: restore into a new directory")
         for note in restore(found, run_dir, step):

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
+from hpctrain.access import Access
 from hpctrain.data.sources.file_system import as_os_error, connect
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import CheckpointError, StoreUnavailableError
@@ -35,7 +36,11 @@ class BackupStore:
         active_at: the monotonic time at which the last request or chunk began.
     """
 
-    def __init__(self, place: str, is_cancelled: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self, place: str, is_cancelled: Callable[[], bool] = lambda: False, access: Access | None = None
+    ) -> None:
+        """`access`: to what is written, if the place is a folder."""
+        self._access = access or Access()
         self._place, self._is_cancelled = place, is_cancelled
         self.shown = without_credentials(place).rstrip("/")
         self.active_at = time.monotonic()
@@ -80,8 +85,12 @@ class BackupStore:
         """Write a file and read it back. Returns its SHA-256; raises CheckpointError if other bytes come back."""
 
         def send(path: str) -> str:
+            if self._access and (not self._system or "file" in self._system.protocol):
+                self._access.make_folder(Path(path).parent)
             source.seek(0)
             with self._create(path) as target:
+                if not self._system:
+                    self._access.restrict(target.fileno())
                 return self._copy(source, target)
 
         sha256 = self._request(send, file)

@@ -59,6 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="pretrained: for a run with task.kind, a folder for from_pretrained() of transformers",
     )
     its.add_argument("--adapter", action="store_true", help="pretrained: only the adapter of LoRA, not merged")
+    its.add_argument("--sign", type=Path, metavar="KEY", help="with this private key: see hpctrain signature --help")
     its.add_argument("--best", action="store_true", help="the checkpoint that checkpoint.keep_best has kept")
     its.add_argument("--no-ema", dest="ema", action="store_false", help="the weights, not their moving average")
     its.add_argument("--name", default="", help="of the model in run.track(), if a script has several")
@@ -140,30 +141,33 @@ def _restore(given: Namespace) -> int:
 def _export(given: Namespace) -> int:
     from hpctrain.checkpoint.export import export
     from hpctrain.checkpoint.weights import EMA
+    from hpctrain.run_dir.exported import exporting
 
     if given.file.exists():
         raise InputError(f"{given.file} already exists: use another name, or remove it")
     if given.adapter and given.format != "pretrained":
         raise InputError("--adapter needs --format pretrained")
     checkpoint = _newest(_best(given.path) if given.best else given.path, given.key_file).verify()
-    if given.format == "pretrained":
-        return _export_pretrained(checkpoint, given)
-    num_arrays = export(checkpoint, given.file, ema=given.ema, tracked=given.name)
-    which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
-    say(f"{given.file}: {num_arrays} arrays of the model after step {checkpoint.step}{which}")
+    with exporting(Path(str(checkpoint.path)), given.file, given.sign) as draft:
+        if given.format == "pretrained":
+            what = _export_pretrained(checkpoint, draft, given)
+        else:
+            num_arrays = export(checkpoint, draft, ema=given.ema, tracked=given.name)
+            which = ", the moving average (EMA) of its weights" * bool(given.ema and checkpoint.names(EMA))
+            what = f"{num_arrays} arrays of the model after step {checkpoint.step}{which}"
+    say(f"{given.file}: {what}{'; signed' * bool(given.sign)}")
     return 0
 
 
-def _export_pretrained(checkpoint: Checkpoint, given: Namespace) -> int:
+def _export_pretrained(checkpoint: Checkpoint, folder: Path, given: Namespace) -> str:
     from hpctrain.checkpoint.weights import describe_weights
 
     if find_spec("torch") is None:
         raise InputError('--format pretrained needs torch and transformers: pip install "hpctrain[pretrained]"')
     from hpctrain.pretrained.torch_export import export_pretrained
 
-    what = export_pretrained(checkpoint, given.file, adapter=given.adapter, ema=given.ema)
-    say(f"{given.file}: {what}, with {describe_weights(checkpoint, ema=given.ema)}")
-    return 0
+    what = export_pretrained(checkpoint, folder, adapter=given.adapter, ema=given.ema)
+    return f"{what}, with {describe_weights(checkpoint, ema=given.ema)}"
 
 
 def _best(path: Path) -> Path:

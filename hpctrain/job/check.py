@@ -176,6 +176,8 @@ def _evaluations(job: Job) -> Iterator[Problem]:
             yield Problem((key, "training.evaluate_every"), text)
     for key, needed in (
         ("training.new_weights", "training.initial_weights"),
+        ("training.initial_weights_key", "training.initial_weights"),
+        ("model.pretrained_key", "model.pretrained"),
         ("checkpoint.best_mode", "checkpoint.keep_best"),
     ):
         if is_set(job, key) and not is_set(job, needed):

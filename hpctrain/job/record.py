@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from hpctrain.access import Access
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import sections
 from hpctrain.job.settings import Job
@@ -42,6 +43,16 @@ class JobRecord:
     working_directory: str = ""
     is_of_first_release: bool = False
     script: Sequence[str] = ()
+
+    @property
+    def access(self) -> Access:
+        """To copies of the run. Where its group is not one of this user's, as on another site, they are private."""
+        access = Access(bool(self.settings.get("run.private")), str(self.settings.get("run.group", "")))
+        try:
+            _ = access.gid
+        except SettingsError:
+            return Access(private=True)
+        return access
 
     def job(self) -> Job:
         """The settings as a job, without a check that its files exist. Raises DataError."""

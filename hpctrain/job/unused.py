@@ -42,6 +42,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.chat_template": {"task.kind": ("causal_lm",), "data.source": ("jsonl", "parquet")},
     "data.augment": {"task.kind": ("image_classification",)},
     "model.pretrained": {"task.kind": (*_TEXT_TASKS, "image_classification")},
+    "model.pretrained_key": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.lora": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.channels": _of_model("cnn", "unet"),
     "model.kernel_size": _of_model("cnn", "unet"),

@@ -56,7 +56,7 @@ class RunBackup:
         self._run_dir = RunDir(run_dir.path.resolve())  # a script may change its directory, and `latest` may move
         self._ranks = RankGroup(comm.rank, comm.size, comm.gather_objects)
         self._ending, self._closed = threading.Event(), threading.Event()
-        self._store = BackupStore(settings.checkpoint.backup, self._closed.is_set)
+        self._store = BackupStore(settings.checkpoint.backup, self._closed.is_set, settings.run.access)
         self._uploader: Uploader | None = None
         self._copying: Future[None] | None = None
         self._warned: set[str] = set()

@@ -10,7 +10,14 @@ from hpctrain.job.record import JobRecord
 from hpctrain.run_dir.run_dir import RUNS
 from hpctrain.url import is_url
 
-PATH_SETTINGS = ("data.path", "data.test_path", "model.pretrained", "comm.tuning_file", "parallel.mixing_matrix")
+PATH_SETTINGS = (
+    "data.path",
+    "data.test_path",
+    "model.pretrained",
+    "model.pretrained_key",
+    "comm.tuning_file",
+    "parallel.mixing_matrix",
+)
 _LEVELS = 4  # a project's folder is three above runs/<job>/<stamp>, and four above an element of a job array
 
 

@@ -26,6 +26,7 @@ from hpctrain.parallel.state import ArrayKind, WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.signing import verify_signature
 
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt", ".pkl")
 _CONVERT = (
@@ -55,6 +56,8 @@ def load_initial_weights(settings: Training, synchronizer: Synchronizer, module:
     """Each rank reads its part; returns a note. All ranks; raises SettingsError on all of them."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
     ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+    if key := settings.initial_weights_key:
+        ranks.each(lambda: None if world.rank else verify_signature(path, key))
     try:
         given, description = _open(path, world.comm, ranks)
     except CheckpointError as error:

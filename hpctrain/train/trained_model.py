@@ -37,6 +37,7 @@ from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.signing import verify_signature
 from hpctrain.train.task import Task
 
 _SAMPLES_AT_ONCE = 256
@@ -172,7 +173,13 @@ class TrainedModel:
 
 
 def load_model(
-    run: str | Path = "", *, best: bool = False, ema: bool = True, task: Task | None = None, key_file: str | Path = ""
+    run: str | Path = "",
+    *,
+    best: bool = False,
+    ema: bool = True,
+    task: Task | None = None,
+    key_file: str | Path = "",
+    public_key: str | Path | None = None,
 ) -> Any:
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
@@ -182,10 +189,13 @@ def load_model(
     `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
     has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
     `key_file`: of an encrypted run; default: by the environment, or the one that the run was given.
+    `public_key`: the run directory must be signed by its owner; see `verify_signature`.
 
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
     run_dir = find_run(str(run), is_trained=True)
+    if public_key is not None:
+        verify_signature(run_dir.path, public_key)
     run_dir = RunDir(run_dir.path, unlocked(run_dir.checkpoints, key_file).key)
     checkpoint, problems = (
         (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key), [])

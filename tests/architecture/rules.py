@@ -66,7 +66,7 @@ MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
 MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup", "launch"}}  # exports, backups, keys
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup", "launch", "run_dir"}}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.

@@ -34,6 +34,7 @@ class Model(Section):
     pretrained: FilePath = Field(
         "", description="task.kind: a model of transformers, by its name on the hub or its folder"
     )
+    pretrained_key: FilePath = Field("", description="public key whose signature the folder model.pretrained must have")
     lora: dict[str, Any] = Field(
         {}, description='task.kind: train only adapters, {r = 8, targets = ["q_proj"], alpha = 8, dropout = 0.0}'
     )

@@ -113,6 +113,7 @@ class Training(Section):
     initial_weights: FilePath = Field(
         "", description="start from the weights of this run directory, checkpoint or .safetensors file"
     )
+    initial_weights_key: FilePath = Field("", description="public key whose signature initial_weights must have")
     new_weights: list[str] = Field(
         [], description='initial_weights: patterns of names that are not taken from there, e.g. ["head.*"]'
     )

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
+from hpctrain.signing import verify_signature
 from hpctrain.train.task import Task, overrides
 
 _KINDS = {
@@ -37,8 +38,11 @@ def create_task(whole: job.Job, ranks: RankGroup = _ALONE) -> Task:
     """All `ranks`. Raises subclasses of InputError; an error inside the factory itself is not changed."""
     settings = whole.task
     if settings.kind:
-        pretrained: Task = find_function("task.kind", _KINDS[settings.kind])(whole.data, whole.model, ranks)
-        return pretrained
+        if key := whole.model.pretrained_key:
+            ranks.each(lambda: None if ranks.rank else verify_signature(whole.model.pretrained, key))
+        pretrained = find_function("task.kind", _KINDS[settings.kind])(whole.data, whole.model, ranks)
+        pretrained.access = whole.run.access
+        return cast(Task, pretrained)
     task = task_factory(settings)(**settings.options)
     if not isinstance(task, Task):
         raise ModelError(
