@@ -53,12 +53,14 @@ setup(
         "wandb": ["wandb>=0.32"],
         "pretrained": ["peft>=0.22", "pillow>=10", "pyarrow>=16", "torch>=2.10", "transformers>=5.27"],
         "encryption": ["cryptography>=51"],
+        "crypt4gh": ["crypt4gh>=1.8.6", "cryptography>=51"],
         "signing": ["model-signing>=1.1"],
         "privacy": ["cryptography>=51", "opacus>=1.6", "torch>=2.10"],
         "dev": [
             "aiohttp",
             "array-api-strict",
             "build",
+            "crypt4gh>=1.8.6",
             "cryptography>=51",
             "expecttest",  # which torch's own tests import
             "flask-cors",  # this, moto, py-partiql-parser and s3fs: S3 on loopback

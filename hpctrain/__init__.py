@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from hpctrain.errors import SignatureError as SignatureError
     from hpctrain.job.load import load_job as load_job
     from hpctrain.job.settings import Job as Job
+    from hpctrain.launch.user_key import open_encrypted as open_encrypted
     from hpctrain.launch.world import init as init
     from hpctrain.parallel.distribute import close as close
     from hpctrain.parallel.distribute import consensus as consensus
@@ -82,6 +83,7 @@ _HOMES = {
     "SignatureError": "hpctrain.errors",
     "load_job": "hpctrain.job.load",
     "Job": "hpctrain.job.settings",
+    "open_encrypted": "hpctrain.launch.user_key",
     "init": "hpctrain.launch.world",
     "classes": "hpctrain.parallel.tensor.placements",
     "column": "hpctrain.parallel.tensor.placements",

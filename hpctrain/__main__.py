@@ -25,6 +25,7 @@ _COMMANDS = {
     "flight": "show what each rank was doing when a run hung or died",
     "checkpoint": "list, verify, show, prune and restore checkpoints, and export the weights",
     "signature": "sign a model with a key, and verify it",
+    "encrypt": "encrypt data files, which jobs then read without a plain copy",
     "key": "create a key for encryption, or rotate that of a run or of data",
 }
 

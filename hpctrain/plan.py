@@ -18,6 +18,7 @@ from hpctrain.formatting import columns, count, duration, interval, percent, rat
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
+from hpctrain.launch.user_key import keyring_of
 from hpctrain.printable import say
 
 if TYPE_CHECKING:  # --help loads no NumPy
@@ -51,7 +52,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(sys.argv[1:] if arguments is None else arguments)
         request = parse(given.job)
         job = load_job(request.job, request.overrides)
-        say(_text(job, given))
+        with keyring_of(job.checkpoint).in_use():
+            say(_text(job, given))
         return 0
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)

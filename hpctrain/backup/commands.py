@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.access import Access
-from hpctrain.backup.identity import all_folders
+from hpctrain.backup.identity import BackupIdentity, all_folders
 from hpctrain.backup.index import write_index
 from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restore, searching
 from hpctrain.backup.store import BackupStore
@@ -65,12 +65,15 @@ def _remove(path: Path) -> None:
 def replace_wrapped_key(place: str, run_dir: RunDir) -> None:
     """Bring the backup of a run up to date after the rotation of its key. Raises CheckpointError."""
     try:
-        if found := find_backup(BackupStore(place), run_dir):
+        found = find_backup(BackupStore(place, access=read_record(run_dir.job).access), run_dir)
+        if found and (identity := BackupIdentity.read(run_dir)) and found.folder != identity.folder:
+            found = None  # that of the run that this one was restored from, which may still be training
+        if found:
             key, job = (path.read_text("utf-8") for path in (run_dir.checkpoints / WRAPPED_KEY, run_dir.job))
             write_index(found.store, found.folder, replace(found.index, wrapped_key=key, job=job))
     except (OSError, HpctrainError) as error:
         raise CheckpointError(f"the backup still needs the old key, until you repeat this command: {error}") from None
-    say(f"so is its backup {found}" if found else "no backup of it was found: if there is one, it needs the old key")
+    say(f"so is its backup {found}" if found else "it has no backup of its own there: others still need the old key")
 
 
 def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:

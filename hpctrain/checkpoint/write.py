@@ -60,9 +60,9 @@ class Draft:
         """Write the content of its file `name`, and encrypt or hash it. Returns the entry for the manifest."""
         if key := self.storage.key:
             writer = key.writer(file.write, file_context(self.step, self.save, name))
-            length = sum(map(writer.write, pieces))
-            writer.finish()
-            return {"bytes": encrypted_size(length)}
+            for piece in pieces:
+                writer.write(piece)
+            return {"bytes": encrypted_size(writer.finish())}
         digest, length = hashlib.sha256(), 0
         for piece in pieces:
             file.write(piece)

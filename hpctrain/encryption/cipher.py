@@ -7,6 +7,7 @@ rules for random access, with the library's HKDF and AES-GCM.
 
 from __future__ import annotations
 
+import hmac
 import io
 import json
 import os
@@ -54,6 +55,10 @@ class SecretKey:
     def new(cls) -> SecretKey:
         """A random one."""
         return cls(secrets.token_bytes(KEY_BYTES), secrets.token_hex(16))
+
+    def derive(self, *context: str) -> SecretKey:
+        """A key for one purpose, by HMAC-SHA-256, which tells nothing of this one."""
+        return SecretKey(hmac.digest(self.secret, self._bound(context), "sha256"))
 
     def _bound(self, context: Context) -> bytes:
         return MAGIC + json.dumps([self.id, *context]).encode()
@@ -121,6 +126,7 @@ class EncryptingWriter:
 
     def __init__(self, write: Callable[[Any], object], encryptor: Any) -> None:
         self._write, self._encryptor, self._buffer = write, encryptor, memoryview(bytearray())
+        self._length = 0
         write(MAGIC)
 
     def write(self, content: bytes | memoryview) -> int:
@@ -131,11 +137,13 @@ class EncryptingWriter:
             if len(self._buffer) < (needed := encrypted_size(len(piece) + _CHUNK_BYTES)):
                 self._buffer = memoryview(bytearray(needed))
             self._write(self._buffer[: self._encryptor.update_into(piece, self._buffer)])
+        self._length += view.nbytes
         return view.nbytes
 
-    def finish(self) -> None:
-        """Write the last chunk."""
+    def finish(self) -> int:
+        """Write the last chunk; returns the length of the content."""
         self._write(self._encryptor.finalize())
+        return self._length
 
 
 class _ChunkReader(io.RawIOBase):

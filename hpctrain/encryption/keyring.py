@@ -19,13 +19,13 @@ class Keyring:
 
     Attributes:
         source: of the user's key.
+        is_run_encrypted: by its settings.
         data_keys: by the content of the file that wraps each.
-        run_key: of an encrypted run.
     """
 
     source: KeySource = field(default_factory=KeySource)
+    is_run_encrypted: bool = False
     data_keys: dict[bytes, SecretKey] = field(default_factory=dict, repr=False)
-    run_key: SecretKey | None = None
 
     @classmethod
     def current(cls) -> Keyring:
@@ -48,7 +48,6 @@ class Keyring:
             self.data_keys[wrapped] = unwrap(wrapped, self.source, path)
         return self.data_keys[wrapped]
 
-    @property
     def cache_key(self) -> SecretKey | None:
-        """For what is computed from the data: theirs, which other runs have too, or else that of the run."""
-        return next(iter(self.data_keys.values()), self.run_key)
+        """For what is computed from the data and shared by runs, if the data or the run are encrypted."""
+        return self.source.key.derive("cache") if self.is_run_encrypted or self.data_keys else None

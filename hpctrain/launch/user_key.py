@@ -1,19 +1,22 @@
-"""Finds the user's key, and unlocks the checkpoints of a run with it."""
+"""Finds the user's key, and unlocks checkpoints and data with it."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from os.path import expanduser
 from pathlib import Path
 
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.encryption.cipher import SecretKey
+from hpctrain.encryption.data_folder import EncryptedFolder
+from hpctrain.encryption.keyring import Keyring
 from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
 from hpctrain.errors import AuthenticationError, SettingsError
-from hpctrain.job.record import read_record
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.environment import key_variables
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.url import is_url
+from hpctrain.whole_file import read_json_object
 
 
 def key_source(file: str | Path = "", command: str = "") -> KeySource:
@@ -21,18 +24,40 @@ def key_source(file: str | Path = "", command: str = "") -> KeySource:
     return KeySource(expanduser(file), command) if file or command else KeySource(*key_variables())
 
 
+def keyring_of(settings: Checkpoint) -> Keyring:
+    """That of a job or a script. Nothing is read yet."""
+    return Keyring(key_source(settings.key_file, settings.key_command), settings.is_encrypted)
+
+
+def open_encrypted(folder: str | Path, *, key_file: str | Path = "", key_command: str = "") -> EncryptedFolder:
+    """A folder of `hpctrain encrypt`, for your own Dataset: `names` lists its files, and `open(name)` reads one.
+
+    The default key is that of the current run, or else that of the environment. Raises InputError.
+    """
+    keyring = Keyring.current()
+    if key_file or key_command or not keyring.source:
+        keyring = Keyring(key_source(key_file, key_command))
+    return EncryptedFolder(Path(folder).expanduser().absolute(), keyring)
+
+
 def source_for(folder: Path, key_file: str | Path = "") -> KeySource:
     """For a folder of checkpoints; the last choice is the key file in job.json. A command there is never run."""
-    job = RunDir(folder.resolve().parent).job
-    if (source := key_source(key_file)) or not (job.exists() and (folder / WRAPPED_KEY).exists()):
-        return source
-    return KeySource(str(read_record(job).settings.get("checkpoint.key_file", "")))
+    return key_source(key_file) or KeySource(_recorded(folder).key_file)
+
+
+def _recorded(folder: Path) -> Checkpoint:
+    """The settings of the run of these checkpoints; the defaults if they cannot be read."""
+    run_dir = RunDir(folder.resolve().parent)
+    with suppress(ValueError, RecursionError):
+        if run_dir.checkpoints == folder.resolve():
+            return Checkpoint.model_validate((read_json_object(run_dir.job) or {}).get("checkpoint"))
+    return Checkpoint()
 
 
 def unlocked(folder: Path, key_file: str | Path = "") -> Folder:
     """These checkpoints, to be read outside of a run. With `key_file` they must be encrypted. Raises InputError."""
     key = read_wrapped(folder, source_for(folder, key_file))
-    if key_file and not key:
+    if not key and (key_file or _recorded(folder).is_encrypted):
         raise _not_encrypted(folder)
     return Folder(folder, key)
 
@@ -81,6 +106,6 @@ def _check_plain(folder: Path) -> None:
 
 def _not_encrypted(folder: Path) -> AuthenticationError:
     return AuthenticationError(
-        f"a key is given, but {folder} has no {WRAPPED_KEY}: restore that file if it was lost. A run that began "
+        f"{folder} should be encrypted, but has no {WRAPPED_KEY}: restore it if it was lost. A run that began "
         "without encryption stays so; an encrypted one can start from its weights, with training.initial_weights"
     )

@@ -18,6 +18,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, TextIO
 
+from hpctrain.data.sources.files import Place, parts_below, place_of
 from hpctrain.data.sources.stdlib import library_files
 from hpctrain.errors import DataError
 from hpctrain.job.pretrained import ENDINGS
@@ -65,7 +66,7 @@ class CorpusRecord:
         return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")  # JSON may hold half of an emoji
 
 
-def corpus_files(source: str, path: str, held_out: str = "") -> list[Path]:
+def corpus_files(source: str, path: str, held_out: str = "") -> list[Place]:
     """The file, or those of this source in the folder. Raises DataError if there are none.
 
     `held_out`: the file or folder of test data, which is left out if it lies in that folder.
@@ -73,23 +74,24 @@ def corpus_files(source: str, path: str, held_out: str = "") -> list[Path]:
     if source == "stdlib":
         folder = Path(sysconfig.get_path("stdlib"))
         return [folder / name for name in library_files(folder)]
-    if not Path(path).is_dir():
-        return [Path(path)]
+    if not (root := place_of(path)).is_dir():
+        return [root]
+    found: Sequence[Place] = sorted(root.rglob("*")) if isinstance(root, Path) else root.files()
     files = [
         file
-        for file in sorted(Path(path).rglob("*"))
-        if file.is_file() and not any(part.startswith((".", "_")) for part in file.relative_to(path).parts)
+        for file in found
+        if file.is_file() and not any(part.startswith((".", "_")) for part in parts_below(root, file))
         if source == "text" or {*Path(file.name.lower()).suffixes} & {*ENDINGS[source]}
     ]
     if held_out and not Path(path).resolve().is_relative_to(Path(held_out).resolve()):
-        tests = {file.resolve() for file in corpus_files(source, held_out)}
-        files = [file for file in files if file.resolve() not in tests]
+        tests = {Path(str(file)).resolve() for file in corpus_files(source, held_out)}
+        files = [file for file in files if Path(str(file)).resolve() not in tests]
     if not files:
         raise DataError(f"{path} has no {ENDINGS[source][0]} files: check data.path and data.source")
     return files
 
 
-def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[list[CorpusRecord]]:
+def blocks_of(source: str, files: Sequence[Place], *, by_line: bool) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
@@ -110,7 +112,7 @@ def blocks_of(source: str, files: Sequence[Path], *, by_line: bool) -> Iterator[
 
 
 @contextmanager
-def reading(file: Path) -> Iterator[None]:
+def reading(file: Place) -> Iterator[None]:
     """Context that raises DataError for a file that is unreadable or damaged."""
     try:
         yield
@@ -118,15 +120,16 @@ def reading(file: Path) -> Iterator[None]:
         raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
 
 
-def _open(file: Path, newline: str | None) -> TextIO:
+@contextmanager
+def _open(file: Place, newline: str | None) -> Iterator[TextIO]:
     with file.open("rb") as raw:
-        head = raw.read(8)
-    binary = next((unpack for magic, unpack in _UNPACK.items() if head.startswith(magic)), open)(file, "rb")
-    is_wide = binary.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    return io.TextIOWrapper(binary, "utf-16" if is_wide else "utf-8-sig", "surrogateescape", newline)
+        binary = next((unpack(raw) for magic, unpack in _UNPACK.items() if raw.peek().startswith(magic)), raw)
+        is_wide = binary.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+        with io.TextIOWrapper(binary, "utf-16" if is_wide else "utf-8-sig", "surrogateescape", newline) as text:
+            yield text
 
 
-def _numbered(file: Path, newline: str | None = None) -> Iterator[tuple[int, str]]:
+def _numbered(file: Place, newline: str | None = None) -> Iterator[tuple[int, str]]:
     with _open(file, newline) as text:
         for number, line in enumerate(text, 1):
             try:
@@ -138,13 +141,13 @@ def _numbered(file: Path, newline: str | None = None) -> Iterator[tuple[int, str
             yield number, line.removeprefix("\ufeff")  # also where files were joined
 
 
-def _lines(file: Path) -> Iterator[CorpusRecord]:
+def _lines(file: Place) -> Iterator[CorpusRecord]:
     for number, line in _numbered(file):
         if line.strip():
             yield CorpusRecord(f"{file}, line {number}", {"text": line.rstrip("\n")})
 
 
-def _pieces(file: Path) -> Iterator[CorpusRecord]:
+def _pieces(file: Place) -> Iterator[CorpusRecord]:
     lines: list[str] = []
     length, first = 0, 1
     for number, line in _numbered(file):
@@ -157,7 +160,7 @@ def _pieces(file: Path) -> Iterator[CorpusRecord]:
         yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
 
 
-def _json(file: Path) -> Iterator[CorpusRecord]:
+def _json(file: Place) -> Iterator[CorpusRecord]:
     lines = ((number, line) for number, line in _numbered(file) if line.strip())
     if (first := next(lines, None)) is None:
         return
@@ -167,7 +170,7 @@ def _json(file: Path) -> Iterator[CorpusRecord]:
         yield from (CorpusRecord(f"{file}, line {number}", line) for number, line in chain([first], lines))
 
 
-def _json_document(file: Path) -> Iterator[CorpusRecord]:
+def _json_document(file: Place) -> Iterator[CorpusRecord]:
     """An array of objects, or indented objects one after the other."""
     text, decoder = "".join(line for _, line in _numbered(file)), json.JSONDecoder()
     is_array = text.lstrip().startswith("[")
@@ -187,15 +190,15 @@ def _json_document(file: Path) -> Iterator[CorpusRecord]:
         raise DataError(f"{file} is not JSON: its brackets do not match; it may be cut off")
 
 
-def _parquet(file: Path) -> Iterator[CorpusRecord]:
+def _parquet(file: Place) -> Iterator[CorpusRecord]:
     from pyarrow.parquet import ParquetFile
 
-    with ParquetFile(file) as table:
+    with file.open("rb") as opened, ParquetFile(opened) as table:
         rows = chain.from_iterable(batch.to_pylist() for batch in table.iter_batches(_BLOCK_RECORDS))
         yield from (CorpusRecord(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _csv(file: Path) -> Iterator[CorpusRecord]:
+def _csv(file: Place) -> Iterator[CorpusRecord]:
     """The first line has the names, and shows the delimiter."""
     lines = (line for _, line in _numbered(file, newline=""))
     header = next(lines, "")

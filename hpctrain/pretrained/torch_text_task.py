@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from hpctrain.data.sources.encrypted import share_data_keys
+from hpctrain.data.sources.files import Place
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
 from hpctrain.pretrained.token_cache import Corpus, tokenised
@@ -60,6 +62,7 @@ class TextTask(PretrainedTask):
         rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()
         key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
         cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
+        share_data_keys((data.path, data.test_path), ranks)
 
         def corpus(path: str, held_out: str = "") -> Corpus:
             files = ranks.collect(lambda: [] if ranks.rank else corpus_files(data.source, path, held_out))[0]
@@ -72,7 +75,7 @@ class TextTask(PretrainedTask):
                 files, blocks, lambda block: encode(block, first), key=[*key, *settings], cache=cache, ranks=ranks
             )
 
-        def first_fields(files: Sequence[Path], path: str) -> list[str]:
+        def first_fields(files: Sequence[Place], path: str) -> list[str]:
             if not (block := next(blocks_of(data.source, files, by_line=by_line), None)):
                 raise DataError(f"{path} is empty")
             return [name for name, value in block[0].fields().items() if value is not None]

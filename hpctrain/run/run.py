@@ -41,7 +41,7 @@ from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
 from hpctrain.launch.supervision import supervision
-from hpctrain.launch.user_key import key_source, run_keys
+from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import say
@@ -159,7 +159,7 @@ class Run:
 
     def _join(self, world: World, settings: RunSettings) -> None:
         self.world, self.settings, self.session = world.group, settings, Session(world)
-        self.keyring = Keyring(key_source(settings.checkpoint.key_file, settings.checkpoint.key_command))
+        self.keyring = keyring_of(settings.checkpoint)
         self._trace = Trace() if settings.run.trace else None
         self.timer = StepTimer(world.group.traffic, self._trace)
 
@@ -178,7 +178,7 @@ class Run:
         unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, resume, self.keyring.source)
         key, key_to_resume = self.session.world.ranks.collect(lambda: (None, None) if world.rank else unlock())[0]
         if key:
-            self.run_dir, self.keyring.run_key = replace(self.run_dir, key=key), key
+            self.run_dir = replace(self.run_dir, key=key)
             self.saver.storage = self.run_dir.storage
         if (files := supervision()) and (folder := files.snapshots()):
             memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]), key)

@@ -8,6 +8,7 @@ from functools import partial
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.open import OpenedData, open_data
+from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
 from hpctrain.job.settings import Data, Training
@@ -47,6 +48,7 @@ class JobData:
         room = Room.here(world.local_size)
         try:
             with retries.in_use():
+                share_data_keys((self.settings.path, self.settings.test_path), everybody)
                 data = everybody.each(lambda: self._open_staged(staged, readers, everybody, room))
         except StoreUnavailableError as error:
             error.is_everywhere = True

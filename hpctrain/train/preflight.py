@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from hpctrain.data.open import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job
+from hpctrain.launch.user_key import keyring_of
 from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
@@ -30,9 +31,13 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
         check_schedule(job.parallel, stages, micro_batches_of(job.parallel, stages))
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
+    keyring = keyring_of(job.checkpoint)
+    if job.checkpoint.key_file:  # a command or a variable may only exist in the job
+        _ = keyring.source.key
     if job.has_task:  # only the task knows its data
         return
-    shape = sample_shape(job.data, for_images=job.sees_images, predicts=job.predicts)
+    with keyring.in_use():
+        shape = sample_shape(job.data, for_images=job.sees_images, predicts=job.predicts)
     check_sequences(job, shape)
     if not job.model.factory:
         degrees = {axis: mesh.axes[axis] for axis in ("tensor", "domain", "experts")}

@@ -10,6 +10,7 @@ import numpy as np
 
 from hpctrain.data.sources.catalog import Catalog, note_progress
 from hpctrain.data.sources.csv_index import line_of
+from hpctrain.data.sources.encrypted import EncryptedPath
 from hpctrain.data.sources.files import Place, check_format, mapped, num_bytes, release_pages, unpacked
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError
@@ -50,7 +51,8 @@ def read_content(path: Place, asked: str, catalog: Catalog) -> Content:
     if not num_bytes(path):
         return Content(np.empty(0, np.uint8))
     text, is_compressed = unpacked(path, mapped(path))
-    how = ["at a URL"] * isinstance(path, RemotePath) + ["compressed"] * is_compressed
+    where = "encrypted" if isinstance(path, EncryptedPath) else "at a URL"
+    how = [where] * isinstance(path, RemotePath) + ["compressed"] * is_compressed
     if np.array_equal(text[:3], _UTF_8_MARK):
         text, asked = text[3:], "utf-8"
     if not (marked := _marked_encoding(text[:8].tobytes())):

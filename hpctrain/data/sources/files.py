@@ -21,6 +21,7 @@ from typing import TypeAlias
 import numpy as np
 
 from hpctrain.data.sources.catalog import PackedList, note_progress
+from hpctrain.data.sources.encrypted import encrypted_path
 from hpctrain.data.sources.formats import HEAD_BYTES, other_format
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError, HpctrainError
@@ -69,13 +70,12 @@ class FileList:
 
 def place_of(path: str) -> Place:
     """The file or folder at a path or URL, which may not exist."""
-    return RemotePath.at(path) if is_url(path) else Path(path).expanduser()
+    return encrypted_path(path) or (RemotePath.at(path) if is_url(path) else Path(path).expanduser())
 
 
 def existing(path: str, expected: str) -> Place:
     """The path or URL of an existing file or folder. Raises DataError if there is none."""
-    if is_url(path):
-        remote = RemotePath.at(path)
+    if isinstance(remote := place_of(path), RemotePath):
         if remote.exists():
             return remote
         raise DataError(f"{remote} does not exist or cannot be accessed: expected {expected}")

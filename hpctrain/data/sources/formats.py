@@ -32,7 +32,13 @@ def _as_parquet(reader: str) -> str:
 _UNPACK = "unpack it, or compress it with gzip"
 _EXPORT = "export the data as CSV, Parquet or HDF5"
 _ZIP = rb"PK\x03\x04.{26}"  # followed by the name of the first member
+ENCRYPTED = (
+    "encrypted: give the job its key, and let data.path name the whole folder that `hpctrain encrypt` has written, or "
+    "something in it"
+)
 _FORMATS = (
+    Format(rb"hpctrain encrypted \d+\n", ENCRYPTED),
+    Format(rb"crypt4gh\x01\0", "a Crypt4GH file: convert it with `hpctrain encrypt --crypt4gh-key KEY`"),
     Format(rb"PAR1[\0\x15]", 'a Parquet file: set data.source to "parquet"', ("parquet",)),
     Format(rb"\x89HDF", 'an HDF5 or netCDF-4 file: set data.source to "hdf5"', ("hdf5",)),
     Format(rb"MATLAB 7\.3 MAT", 'a MATLAB file, which is HDF5: set data.source to "hdf5"', ("hdf5",)),

@@ -21,11 +21,14 @@ from hpctrain.data.sources.files import (
     unpacked,
     visible_files,
 )
+from hpctrain.data.sources.formats import ENCRYPTED
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, without_names
+from hpctrain.encryption.cipher import MAGIC
+from hpctrain.encryption.data_folder import INDEX
 from hpctrain.errors import DataError
 
-_PACKED = {".gz", ".tgz", ".tar", ".bz2", ".xz", ".zst", ".zip"}
+_PACKED = {".gz", ".c4gh", ".tgz", ".tar", ".bz2", ".xz", ".zst", ".zip"}
 
 
 class Text(Source):
@@ -117,6 +120,10 @@ def _list_texts(path: Place) -> tuple[PackedList, np.ndarray, list[int]]:
     files = [path] if path.is_file() else visible_files(path)
     if not files:
         raise DataError(f"{path} holds no files")
+    for file in (files[0], *(file for file in files if file.name == INDEX)):  # a model would learn any bytes
+        with file.open("rb") as opened:
+            if opened.read(len(MAGIC)) == MAGIC:
+                raise DataError(f"{file} is {ENCRYPTED}")
     sizes, to_check = np.empty(len(files), np.int64), []
     for number, file in enumerate(files):
         note_progress()

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from hpctrain.encryption.data_folder import OWN_FILES, encrypted_root
+
 _KEY_LENGTH = 16  # hexadecimal digits: 64 bits are enough for a few hundred copies
 _PYTHON_FOLDERS = ("site-packages", "dist-packages")
 _OF_TORCH = re.compile(rf"/({'|'.join(_PYTHON_FOLDERS)})/(torch|torchgen|functorch|triton|nvidia)/")
@@ -103,10 +105,11 @@ def code_roots(package: Path, environment: Sequence[Path]) -> list[Path]:
 def data_roots(source: str, paths: Iterable[str]) -> list[Path]:
     """Files and folders of data of the kind `source` at `paths`, if they exist.
 
-    For an IDX file it is the whole folder, which also has its labels.
+    For an IDX file it is the whole folder, which also has its labels. Encrypted data take their key and index along.
     """
     found = [Path(os.path.abspath(path)) for path in paths if path and Path(path).exists()]
-    return [path.parent if source == "idx" and path.is_file() else path for path in found]
+    found = [path.parent if source == "idx" and path.is_file() else path for path in found]
+    return found + [root / name for root in map(encrypted_root, found) if root for name in OWN_FILES]
 
 
 def _outermost(folders: Sequence[Path]) -> list[Path]:

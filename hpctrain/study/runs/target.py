@@ -14,6 +14,7 @@ from hpctrain.errors import InputError
 from hpctrain.formatting import listed
 from hpctrain.job.metrics import METRICS, MORE_IS_BETTER, metrics_of
 from hpctrain.job.settings import Job
+from hpctrain.launch.user_key import keyring_of
 
 _TEST = "test_"
 
@@ -49,8 +50,9 @@ class Target:
         """Raises InputError if the job never measures the metric; only a task knows its metrics and data."""
         if not job.has_task and self.metric not in (names := metrics_of(job)):
             raise InputError(f"--target {self.metric}: this job does not have this metric; available: {listed(names)}")
-        if not job.has_task and not has_test_data(job.data, predicts=job.predicts):
-            raise InputError(f"--target {self.metric}: the job has no test data (data.test_fraction is 0)")
+        with keyring_of(job.checkpoint).in_use():
+            if not job.has_task and not has_test_data(job.data, predicts=job.predicts):
+                raise InputError(f"--target {self.metric}: the job has no test data (data.test_fraction is 0)")
         if not job.training.evaluate_every:
             raise InputError(
                 f"--target {self.metric}: training.evaluate_every is 0, so there is only one evaluation at the end"

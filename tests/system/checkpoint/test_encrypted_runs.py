@@ -10,9 +10,10 @@ from safetensors.numpy import load_file
 from support.run_files import summary
 
 import hpctrain
-from hpctrain import key, submit
+from hpctrain import encrypt, key, submit
 from hpctrain.checkpoint.__main__ import main as checkpoint
 from hpctrain.encryption.cipher import MAGIC
+from hpctrain.launch.stage.bundle import data_roots
 from hpctrain.launch.user_key import unlocked
 
 LOOP = str(Path(__file__).parents[2] / "support" / "programs" / "failing_loop.py")
@@ -59,7 +60,9 @@ def test_train_rotate_lose_the_directory_continue_and_use(launch, work, capsys, 
     assert (model.step, hpctrain.load_model("run", best=True).step) == (7, summary(work / "run")["best"]["step"])
     for name, parameter in model.module.named_parameters():
         np.testing.assert_array_equal(parameter.value, weights[name])
-    assert checkpoint(["prune", "run", "--keep", "1"]) == checkpoint(["restore", "backup", "run"]) == 0
+    assert checkpoint(["prune", "run", "--keep", "1"]) == 0
+    Path("run/checkpoints/step-00000007/state.json").write_text("{}")
+    assert [checkpoint([*command, "run"]) for command in (["verify"], ["restore", "backup"], ["verify"])] == [2, 0, 0]
 
     monkeypatch.setenv("HPCTRAIN_KEY", Path("../new.key").read_text())
     assert submit.main([*JOB, "checkpoint.encryption=true", "--dry-run"]) == 0
@@ -104,3 +107,21 @@ def test_a_continued_run_has_the_weights_of_a_plain_one(train_all, work):
         assert len({summary(work / name)["weights_sha256"] for name in names}) == 1
     with pytest.raises(hpctrain.InputError, match="a key is needed"):  # the command in job.json is not run
         hpctrain.load_model("a")
+
+
+@pytest.mark.slow
+def test_encrypted_data_train_as_plain_ones(launch, work):
+    inputs = np.random.default_rng(0).random((300, 20))
+    np.savez("../a.npz", x=inputs, y=np.arange(300) % 3)
+    assert encrypt.main(["../a.npz", "secret", "--key-file", "../old.key"]) == 0
+    job = (*JOB, "data.source=npy", "training.max_steps=4", "checkpoint.key_command=echo >> asked; cat ../old.key")
+    runs = {"plain": "../a.npz", "here": "secret/a.npz", "store": f"file://{work}/secret/a.npz"}
+    for name, path in runs.items():
+        done = launch(*TRAIN, *job, f"run.dir={name}", f"data.path={path}", "run.local_ranks=2", cwd=work)
+        assert done.returncode == 0, done.stderr
+    assert len({summary(work / name)["weights_sha256"] for name in runs}) == 1
+    assert Path("asked").read_text() == "\n" * len(runs)
+    assert submit.main([*job, "data.path=secret/a.npz", "--dry-run"]) == 0
+    assert launch("python", "-m", "hpctrain.plan", *job, "data.path=secret/a.npz", cwd=work).returncode == 0
+    assert {*data_roots("npy", ["secret/a.npz"])} == {*work.glob("secret/*")}
+    assert leaks(work, [done.stdout], inputs[0].tobytes()) == []

@@ -148,6 +148,7 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
         "local -n 3 collectives.py": "mean 2.0",
         "train houses.toml training.max_steps=3 run.curves=false": "completed",
         "supervise --ranks 2 houses.toml training.max_steps=3 run.curves=false": "goodput",
+        "encrypt --help": "--crypt4gh-key",
         "key new my.key": "a new key",
         "doctor": "Open MPI",
         f"plan digits_mlp.toml model.engine={engine} --ranks 4": "memory",

@@ -124,6 +124,8 @@ def test_a_run_needs_its_key_and_stays_encrypted(folder, key_file, tmp_path):
     with pytest.raises(AuthenticationError, match="has no wrapped-key"):
         run_keys(run_dir, ENCRYPTED, "auto", source)
     assert main(["verify", str(path), "--key-file", str(key_file)]) == 2
+    run_dir.job.write_text('{"checkpoint": {"encryption": true}}')
+    assert main(["verify", str(path)]) == 2
 
 
 def test_snapshots_on_two_nodes(tmp_path):
