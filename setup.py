@@ -54,7 +54,7 @@ setup(
         "pretrained": ["peft>=0.22", "pillow>=10", "pyarrow>=16", "torch>=2.10", "transformers>=5.27"],
         "encryption": ["cryptography>=51"],
         "crypt4gh": ["crypt4gh>=1.8.6", "cryptography>=51"],
-        "signing": ["model-signing>=1.1"],
+        "signing": ["model-signing>=1.1", "pyopenssl>=26.5.1"],  # model-signing imports it without declaring it
         "privacy": ["cryptography>=51", "opacus>=1.6", "torch>=2.10"],
         "dev": [
             "aiohttp",
@@ -75,6 +75,7 @@ setup(
             "pandas",
             "pre-commit",
             "py-partiql-parser",
+            "pyopenssl>=26.5.1",
             "pytest>=8.3",
             "pytest-mpi>=0.6",
             "pytest-xdist>=3.9",  # earlier ones do not see the groups of pytest 9.2
