@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.access import Access
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place
 from hpctrain.errors import DataError, ModelError, SettingsError
@@ -21,8 +23,19 @@ _DEFAULT_TOKENS = 1024
 _CHECKED_TOKENS = 7
 
 
+def _private_cache(cache: Path) -> Path:
+    """This user's own part of a cache: other users would replace entries that they cannot read."""
+    try:
+        Access(private=True).make_folder(folder := cache / f"private-{os.geteuid()}")
+    except OSError as error:
+        raise DataError(f"{cache} cannot be written: {error.strerror}; data.cache_dir chooses another folder") from None
+    return folder
+
+
 class TextTask(PretrainedTask):
     """Subclasses define `_encode`."""
+
+    access = Access()  # that of its run
 
     @cached_property
     def max_tokens(self) -> int:
@@ -62,6 +75,8 @@ class TextTask(PretrainedTask):
         rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()
         key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
         cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
+        if self.access:
+            cache = ranks.collect(lambda: cache if ranks.rank else _private_cache(cache))[0]
         share_data_keys((data.path, data.test_path), ranks)
 
         def corpus(path: str, held_out: str = "") -> Corpus:

@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from hpctrain.access import Access
+from hpctrain.comm.solo import Solo
 from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.run_settings import script_settings
 from hpctrain.job.settings import Run
 from hpctrain.launch.slurm.snapshot import take_snapshot
+from hpctrain.launch.stage.stage import Roots, stage
 from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
@@ -148,3 +150,12 @@ def test_no_rank_starts_in_the_memory_folder_of_a_stranger(tmp_path):
 def test_encryption_and_privacy_imply_it(setting):
     assert script_settings([setting, "run.private=false"]).run.private
     assert not script_settings([]).run.private
+
+
+def test_staged_copies_are_private(tmp_path):
+    Path("data").mkdir()
+    Path("data/samples").write_text("secret")
+    staged = stage(Solo(), Run(group=GROUP, stage_dir=str(tmp_path)), Roots((), (), [tmp_path / "data"]))
+    (cache,) = tmp_path.glob("hpctrain*")
+    assert modes(cache) == {0o700, 0o600}
+    staged.release()

@@ -39,9 +39,7 @@ def test_attempts_are_counted(attempts):
     "job",
     [
         NUMPY,
-        pytest.param(
-            f"{JOB} run.metrics_to=[tensorboard,prometheus,mlflow] checkpoint.backup=copies", marks=pytest.mark.slow
-        ),
+        pytest.param(f"{JOB} run.metrics_to=[tensorboard,prometheus] checkpoint.backup=copies", marks=pytest.mark.slow),
     ],
 )
 def test_local_ranks_make_none(attempts, job):

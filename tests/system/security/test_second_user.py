@@ -137,6 +137,6 @@ def test_a_submitted_job(launch, project, cluster):
 
 @pytest.mark.slow
 def test_a_study(launch, project):
-    study = ("python", "-m", "hpctrain.study", "--ranks", "1", "--repeats", "1", "--out", "study")
+    study = ("python", "-m", "hpctrain.study", "--ranks=1", "--repeats=1", "--mode=strong", "--steps=25", "--out=out")
     assert launch(*study, "model.engine=numpy", "run.private=true", cwd=project, timeout=SECONDS).returncode == 0
     assert_private([*project.rglob("*")])
