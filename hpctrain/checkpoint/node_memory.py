@@ -65,7 +65,8 @@ class NodeSnapshots:
     def __init__(self, folder: Path, comm: Communicator, node: Sequence[int], key: SecretKey | None = None) -> None:
         """`folder`: on this rank's node, whose ranks are `node`."""
         self._folder, self._comm, self._node, self._key = folder, comm, [*node], key
-        self._launch = comm.gather_objects(secrets.token_hex(8))[0]  # two launches may save one step differently
+        # Two launches may save one step differently.
+        self._launch = comm.gather_objects("" if comm.rank else secrets.token_hex(8))[0]
         self._slot = self._count = 0
         self.has_grown = False
 

@@ -53,7 +53,9 @@ def begin(comm: Communicator, storage: Storage, step: int, state: Mapping[str, A
     if comm.rank == 0:
         with attempt.noting_failure(0):
             name = storage.begin(manifest.name_of(step))
-    name, failure, save_name = comm.gather_objects((name, attempt.failure, secrets.token_hex(16)))[0]
+    name, failure, save_name = comm.gather_objects((name, attempt.failure, "" if comm.rank else secrets.token_hex(16)))[
+        0
+    ]
     return Draft(storage, name, step, encoded, comm.rank, failure, save_name)
 
 
@@ -75,7 +77,7 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
             with suppress(OSError):  # the next writer tries again
                 draft.storage.remove(draft.name)
     needed = len(draft.state) + sum(files.num_bytes for files in of_all)
-    failure, not_finite, needed = comm.gather_objects((failure, not_finite, needed))[0]
+    failure, not_finite, needed = comm.gather_objects((failure, not_finite, 0 if comm.rank else needed))[0]
     location = draft.storage.location(manifest.name_of(draft.step))
     if not_finite:
         raise _not_finite(draft.step, not_finite)

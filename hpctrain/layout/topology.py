@@ -25,21 +25,24 @@ class Topology:
     def of_lowest_ranks(cls, lowest: Sequence[int], domains: Sequence[int | None] = ()) -> Topology:
         """Given the lowest rank on the node of each rank."""
         order = {rank: node for node, rank in enumerate(sorted(set(lowest)))}
-        return cls(tuple(order[rank] for rank in lowest), tuple(domains))
+        return cls(tuple(map(order.__getitem__, lowest)), tuple(domains))
 
     @cached_property  # barriers ask for it
     def num_nodes(self) -> int:
         """Number of nodes."""
         return len(set(self.nodes))
 
-    @property
+    @cached_property
     def smallest_node(self) -> int:
         """Number of ranks on the node with the fewest."""
         return min(Counter(self.nodes).values())
 
     def ranks_on(self, node: int) -> list[int]:
         """The ranks of a node, in order."""
-        return [rank for rank, place in enumerate(self.nodes) if place == node]
+        ranks = [-1]
+        for _ in range(self.nodes.count(node)):  # no loop in Python over all ranks
+            ranks.append(self.nodes.index(node, ranks[-1] + 1))
+        return ranks[1:]
 
     def local_rank(self, rank: int) -> int:
         """The position of `rank` among the ranks of its node, from 0."""
@@ -47,7 +50,7 @@ class Topology:
 
     def local_size(self, rank: int) -> int:
         """Number of ranks on the node of `rank`."""
-        return len(self.ranks_on(self.nodes[rank]))
+        return self.nodes.count(self.nodes[rank])
 
     def domains_on(self, node: int) -> list[list[int]]:
         """The local ranks of each NUMA domain of a node, in order, domains by their lowest rank.

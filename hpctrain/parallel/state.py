@@ -23,6 +23,7 @@ from hpctrain.arrays.library import OnHost, on_host
 from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.rank_ranges import ranges, ranks_in
 from hpctrain.errors import CheckpointError, CommunicationError
 from hpctrain.layout.parts import Parts, held_shape, num_holders, places
 from hpctrain.layout.shards import Shard, Slices, boxes_in_order, whole
@@ -176,9 +177,13 @@ def shards(comm: Communicator, segments: Iterable[Segment]) -> Iterator[tuple[Sh
     for segment in segments:
         kinds[segment.kind, num_holders(segment.parts)].append(segment)
     elements = {kind: _digest(sorted(its.place for its in mine)) for kind, mine in kinds.items()}
-    gathered = comm.gather_objects(elements)
+    holders: defaultdict[tuple[tuple[str, int], str], list[int]] = defaultdict(list)
+    for rank, of_rank in enumerate(comm.gather_objects(elements, root=0)):
+        for entry in of_rank.items():
+            holders[entry].append(rank)
+    common = comm.gather_objects({entry: ranges(ranks) for entry, ranks in holders.items() if len(ranks) > 1})[0]
     for kind, mine in kinds.items():
-        owners = tuple(rank for rank, its in enumerate(gathered) if its.get(kind) == elements[kind])
+        owners = tuple(sorted(ranks_in(common.get((kind, elements[kind]), str(comm.rank)))))
         for segment in mine:
             for box, values in segment.boxes():
                 yield Shard(segment.name, segment.global_shape, box, owners), values

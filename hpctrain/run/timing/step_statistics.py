@@ -88,12 +88,9 @@ class StepStatistics:
         length = min([*group.comm.gather_objects(len(mine)), max(1, _MOST_ROWS // group.size)])
         if not length:
             return {}
-        mine = mine[-length:]
-        if group.rank:
-            group.send(mine, 0)
-            return {}
-        ranks = [mine, *(group.recv(np.empty_like(mine), rank) for rank in range(1, group.size))]
-        return dict(zip(SECTIONS, np.stack(ranks).transpose(2, 1, 0), strict=True))
+        ranks = b"".join(group.comm.gather_objects(mine[-length:].tobytes(), root=0))
+        seconds = np.frombuffer(ranks, np.float32).reshape(-1, length, len(SECTIONS))
+        return dict(zip(SECTIONS, seconds.transpose(2, 1, 0), strict=True)) if ranks else {}
 
 
 def peak_rss_bytes() -> int:

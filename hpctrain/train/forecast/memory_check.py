@@ -38,9 +38,10 @@ _DIVIDE = "divide it over more ranks and nodes (parallel.shard, parallel.pipelin
 
 def agreed_room(parallel: Parallel, group: Group) -> Room:
     """The same `Room` on every rank: the smallest, or the largest if the ranks may hold different stages. All ranks."""
-    rooms = group.comm.gather_objects(Room.here(group.local_size))
+    rooms = group.comm.gather_objects(Room.here(group.local_size), root=0)
     may_differ = parallel.pipeline != 1 or parallel.strategy == "auto"
-    return (max if may_differ else min)(rooms, key=attrgetter("rank_bytes"))
+    chosen = sorted(rooms, key=attrgetter("rank_bytes"), reverse=may_differ)[:1]
+    return group.comm.gather_objects(chosen)[0][0]
 
 
 def check_threads(threads: int, engine: str) -> None:
