@@ -35,6 +35,7 @@ def strategy_of(job: Job, gradient_sync: str, several_nodes: bool) -> Strategy:
     share, summable = _sent_share(parallel, job.training.dtype)
     shared = gradient_sync.startswith("node_shared")
     during_backward = several_nodes and _has_early_gradients(job) and gradient_sync.startswith(_DURING_BACKWARD)
+    during_backward &= parallel.shard != "optimizer"  # its reduce-scatter follows backward
     by_nodes = shared or (several_nodes and parallel.strategy == "all_reduce" and parallel.gradient_sync == "auto")
     summed, gathered = "hierarchical" if shared else _algorithm(job), "gathered_by_nodes" if by_nodes else "gathered"
     return Strategy(

@@ -65,7 +65,7 @@ Keep = Callable[[str, torch.Tensor], torch.Tensor]
 def record_pass(
     model: torch.nn.Module,
     forward: Callable[[], Any],
-    directions: Directions = lambda _, output: torch.randn_like(output),
+    directions: Directions = lambda _, output: torch.randn_like(output, memory_format=torch.contiguous_format),
     keep: Keep = lambda _, gradient: gradient,
     leaves: Sequence[torch.Tensor] = (),
 ) -> RecordedPass:

@@ -169,7 +169,8 @@ def _compute(
 
     def directions(rank: int, number: int, output: torch.Tensor) -> torch.Tensor:
         """For outputs that are split for the loss, the part of this rank."""
-        of_whole = torch.randn_like(whole.outputs[number] if number < len(whole.outputs) else output)
+        like = whole.outputs[number] if number < len(whole.outputs) else output
+        of_whole = torch.randn_like(like, memory_format=torch.contiguous_format)
         own = of_whole if of_whole.shape == output.shape else _of_rank(of_whole, placed[rank].axis)
         return own if own.shape == output.shape else output  # a wrong shape is refused later
 

@@ -139,3 +139,21 @@ def test_updates_are_fused_unless_the_user_chose(
         assert found["param_groups"] == expected["param_groups"]
         assert_close((found["state"], model.state_dict()), (expected["state"], serial.state_dict()))
     assert bool(calls) == options.keys().isdisjoint({"fused", "foreach"})
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("axis", ["domain", "pipeline", "tensor"])
+def test_weights_in_channels_last_train_on_each_axis(group: Group, axis: str) -> None:
+    torch.manual_seed(0)
+    serial = nn.Sequential(*(nn.Conv2d(4, 4, 3, padding=1) for _ in range(4))).to(memory_format=torch.channels_last)
+    model, x = deepcopy(serial), torch.randn(8, 4, 8, 8)
+    optimizer, plain = (torch.optim.SGD(one.parameters(), 0.1, 0.9) for one in (model, serial))
+    placements = {"1": hpctrain.column(), "2": hpctrain.row()} if axis == "tensor" else None
+    hpctrain.distribute(
+        model, optimizer, group=group, example_inputs=(x[:2],), placements=placements, **{axis: group.size}
+    )
+    hpctrain.forward_backward(model, lambda outputs, targets: (outputs - targets).square().flatten(1).mean(1), x, x)
+    optimizer.step()
+    (serial(x) - x).square().mean().backward()
+    plain.step()
+    assert_close(hpctrain.state_dict(model, optimizer)["model"], serial.state_dict())
