@@ -137,6 +137,7 @@ class DistributedState:
         """
         world = self._plan.world
         with self.loading() if self._synchronizer.serves_loop else nullcontext(), self._stored():
+            world.comm.idle_barrier()  # a slower rank may still read the node's copy of the weights
             own = of_rank(source, self._parts, self._plan.axes["pipeline"], self._trainable)
             # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
             RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
