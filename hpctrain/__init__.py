@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from hpctrain.signing import verify_signature as verify_signature
     from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.fit import fit as fit
+    from hpctrain.train.initial_weights import load_weights as load_weights
     from hpctrain.train.task import Callback as Callback
     from hpctrain.train.task import Task as Task
     from hpctrain.train.trained_model import load_model as load_model
@@ -110,6 +111,7 @@ _HOMES = {
     "Task": "hpctrain.train.task",
     "Callback": "hpctrain.train.task",
     "fit": "hpctrain.train.fit",
+    "load_weights": "hpctrain.train.initial_weights",
     "load_model": "hpctrain.train.trained_model",
     "verify_signature": "hpctrain.signing",
     "__version__": "hpctrain.version",

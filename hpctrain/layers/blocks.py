@@ -43,6 +43,7 @@ class LayerBlocks:
         draw: the initial weights of the whole model.
         sequence_parallel: the ranks that split layers also split the positions between them.
         splits_inputs: they also split the features of the inputs.
+        sharded: `build` leaves large weights of torch to the buckets, which draw and shard one after the other.
     """
 
     def __init__(
@@ -54,10 +55,11 @@ class LayerBlocks:
         *,
         sequence_parallel: bool = False,
         splits_inputs: bool = False,
+        sharded: bool = False,
     ) -> None:
         self._own, self._builder, self._draw = SplitModel(layers, input_shape), builder, draw
         self._whole = NnBuilder(_SHAPES_ONLY, "float32", 0, layers, (DomainAxis(), TensorAxis(), ExpertAxis()))
-        self._sequence_parallel, self._splits_inputs = sequence_parallel, splits_inputs
+        self._sequence_parallel, self._splits_inputs, self._sharded = sequence_parallel, splits_inputs, sharded
         self._axes: Axes = DomainAxis(), TensorAxis(), ExpertAxis()
         self.notes: Sequence[str] = ()
         self.names = [str(index) for index in range(len(layers))]
@@ -110,7 +112,7 @@ class LayerBlocks:
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Allocates only these blocks, and a block whose weights they use."""
-        return self._build(self._axes, chunks)
+        return self._build(self._axes, chunks, defers=self._sharded)
 
     def free_others(self, stage: Stage) -> None:
         """Does nothing: they were never created."""
@@ -119,8 +121,10 @@ class LayerBlocks:
         """Creates new blocks each time."""
         return self._build(without_communication(*self._axes, note), chunks)
 
-    def _build(self, axes: Axes, chunks: Mapping[int, range] | None) -> Stage:
-        stage = self._builder(self._own.layers, axes).stage(chunks or {0: range(len(self.names))}, self._draw_parts)
+    def _build(self, axes: Axes, chunks: Mapping[int, range] | None, *, defers: bool = False) -> Stage:
+        builder = self._builder(self._own.layers, axes)
+        builder.defers = defers
+        stage = builder.stage(chunks or {0: range(len(self.names))}, self._draw_parts)
         (_, tensor, _), own = axes, self._own.classes
         classes = SplitClasses(tensor, own.ranges[0], own.length) if own else None
         return replace(stage, domain=self.domain, classes=classes)

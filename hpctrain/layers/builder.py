@@ -5,6 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, TypeVar
 
 import numpy as np
@@ -37,7 +39,10 @@ class Builder(ABC, Generic[Layer]):
     Attributes:
         seed: of the run.
         domain, tensor, experts: the ranks of these axes, with which layers communicate.
+        defers: large weights of torch get only stand-ins, as after `deferred_init`.
     """
+
+    defers = False
 
     def __init__(self, seed: int, specs: Sequence[Buildable], axes: Axes) -> None:
         self.seed, self._specs = seed, specs
@@ -103,9 +108,14 @@ class TorchBuilder(Builder[TorchModule]):
 
     def create(self, spec: Buildable) -> TorchModule:
         from hpctrain.nn.torch_skip_init import WithoutInitialValues
+        from hpctrain.tracing.torch_init_recorder import SMALL_BYTES, exchange
 
         with WithoutInitialValues():
-            return spec.build_torch(self)
+            layer = spec.build_torch(self)
+        for weights in layer.parameters() if self.defers else ():
+            if weights.nbytes > SMALL_BYTES:
+                exchange(weights, weights.new_empty(weights.shape, device="meta"))
+        return layer
 
     def _assemble(
         self, layers: dict[str, TorchModule], chunks: Mapping[int, dict[str, TorchModule]], draw: Draw
@@ -113,10 +123,23 @@ class TorchBuilder(Builder[TorchModule]):
         import torch
 
         from hpctrain.nn.torch_transformer import mark_tables
+        from hpctrain.tracing.torch_deferred_init import defer, stand_in
 
         model = torch.nn.Sequential(OrderedDict(layers))
         mark_tables(model)
         parameters = dict(model.named_parameters())
-        for name, array in draw({name: tuple(parameter.shape) for name, parameter in parameters.items()}):
+        shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
+
+        # `draw` yields arrays in the order of the shapes, and needs all shapes of a layer.
+        def draw_one(name: str) -> torch.Tensor:
+            layer = name.rpartition(".")[0] + "."
+            of_layer = {other: shape for other, shape in shapes.items() if other.startswith(layer)}
+            return torch.from_numpy(next(draw({name: shapes[name]} | of_layer))[1])
+
+        allocated = {name: shape for name, shape in shapes.items() if not parameters[name].is_meta}
+        for name, array in islice(draw(allocated | shapes), len(allocated)):
             parameters[name].detach().copy_(torch.from_numpy(array))
+        for name in shapes.keys() - allocated:
+            defer(parameters[name], partial(draw_one, name))
+        stand_in(model)
         return Stage(model, {number: torch.nn.Sequential(OrderedDict(chunk)) for number, chunk in chunks.items()})

@@ -79,6 +79,7 @@ def built_in_model(
     dtype: str,
     sequence_parallel: bool = False,
     splits_inputs: bool = False,
+    sharded: bool = False,
 ) -> Blocks:
     """The model `settings.kind`, without memory yet. It has the same names and initial weights for every library.
 
@@ -89,7 +90,7 @@ def built_in_model(
         num_outputs: classes, or numbers to predict.
         seed: of the run.
         dtype: "float32" or "float64".
-        sequence_parallel, splits_inputs: see `LayerBlocks`.
+        sequence_parallel, splits_inputs, sharded: see `LayerBlocks`.
 
     Raises ModelError if the shapes do not fit.
     """
@@ -99,7 +100,13 @@ def built_in_model(
         draw = partial(gpt2_initial_weights, seed=seed, num_branches=2 * settings.layers)
     layers = _KINDS[settings.kind](settings, input_shape, num_outputs)
     return LayerBlocks(
-        layers, input_shape, builder, draw, sequence_parallel=sequence_parallel, splits_inputs=splits_inputs
+        layers,
+        input_shape,
+        builder,
+        draw,
+        sequence_parallel=sequence_parallel,
+        splits_inputs=splits_inputs,
+        sharded=sharded,
     )
 
 

@@ -113,7 +113,7 @@ def distribute(
     if isinstance(strategy, Plan):
         check_arguments(arguments)
         keep_state_whole = _state_keeper(model, optimizer)
-        _materialize(model)
+        _materialize(model, optimizer)
         synchronizer = Synchronizer(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
@@ -269,12 +269,15 @@ def _is_deferred(model: Any) -> bool:
     return bool(without_memory(model))
 
 
-def _materialize(model: Any) -> None:
+def _materialize(model: Any, optimizer: Any) -> None:
     """Allocate all weights that `deferred_init` has left without memory."""
     if is_torch(model):
         from hpctrain.tracing.torch_deferred_init import materialize
+        from hpctrain.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
 
         materialize(model.parameters())
+        repeat_initial_state(one_or_more(optimizer))
+        allocate_initial_state(one_or_more(optimizer))
 
 
 def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextManager[object]:

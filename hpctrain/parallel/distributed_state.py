@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
@@ -15,6 +15,7 @@ from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.adapters.torch_state import TorchState
     from hpctrain.parallel.synchronizer import Synchronizer
 
 
@@ -38,16 +39,21 @@ class DistributedState:
     def consensus(self, *, whole_layers: bool = True) -> Iterator[None]:
         """Context in which every rank has the same model, bit for bit: the current result of training. All ranks.
 
-        Afterwards, ranks with their own weights and buffers have these again.
+        Afterwards, ranks with their own weights and buffers have these again. Without `whole_layers` all ranks must
+        compute together, as in a step: layers stay divided, and weights that gather themselves stay sharded.
         """
+        weights = self._plan.weight_sync
+        stay_sharded = weights.passes_are_collective and not whole_layers
         with (
             self._agreeing.entered(self._agreed),
-            self.gathering.entered(self._plan.weight_sync.materialized),
+            self.gathering.entered(nullcontext if stay_sharded else weights.materialized),
             self.gathering.entered(
                 self._synchronizer.layers.whole if self._synchronizer.layers and whole_layers else nullcontext
             ),
         ):
             yield
+            if stay_sharded and weights.on_demand:
+                weights.on_demand.end_pass()
 
     @contextmanager
     def settled(self) -> Iterator[None]:
@@ -139,6 +145,7 @@ class DistributedState:
         with self.loading() if self._synchronizer.serves_loop else nullcontext(), self._stored():
             world.comm.idle_barrier()  # a slower rank may still read the node's copy of the weights
             own = of_rank(source, self._parts, self._plan.axes["pipeline"], self._trainable)
+            world.comm.idle_barrier()  # no rank uses shared weights any more
             # The state may fit one stage and not another. Then all raise, after waiting for ranks with shared memory.
             RankGroup(world.rank, world.size, world.comm.gather_objects).each(lambda: self._load(own))
 
@@ -162,7 +169,9 @@ class DistributedState:
             if name := self._tied.differing():
                 raise CommunicationError(f'stages have different copies of the shared weights "{name}" at the end')
             weights = (x for x in self._trainable.state.weights() if x.name not in self._tied.counted_elsewhere)
-            return sha256(self._plan.world.comm, [*in_whole_arrays(weights, self._plan.parts)])
+            gathers = self._plan.weight_sync.passes_are_collective and not self._plan.parts
+            whole = cast("TorchState", self._trainable.state).gathered_weights() if gathers else None
+            return sha256(self._plan.world.comm, [*in_whole_arrays(weights, self._plan.parts)], whole)
 
     def num_weights(self) -> int:
         """Number of trained weights of the whole model. All ranks."""

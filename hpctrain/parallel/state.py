@@ -244,8 +244,12 @@ def arrays_in_turn(comm: Communicator, segments: Iterable[Segment]) -> Iterator[
         yield name, array
 
 
-def sha256(comm: Communicator, segments: Sequence[Segment]) -> str:
+def sha256(
+    comm: Communicator, segments: Sequence[Segment], gathered_arrays: Iterable[tuple[str, np.ndarray]] | None = None
+) -> str:
     """The hash of all arrays with their names. It does not depend on how ranks share them. All ranks.
+
+    `gathered_arrays`: the whole arrays in the order of names, from collectives; else each part is sent to rank 0.
 
     Raises CommunicationError, on every rank, if ranks have different values for the same elements.
     """
@@ -272,8 +276,9 @@ def sha256(comm: Communicator, segments: Sequence[Segment]) -> str:
     if is_everywhere and not any(segment.order for segment in segments):
         return next(iter(mine.values()))
     whole_arrays = hashlib.sha256()
-    for name, array in full_state(comm, segments):
-        _update(whole_arrays, name, array.shape, array)
+    for name, array in gathered_arrays or full_state(comm, segments):
+        if comm.rank == 0:
+            _update(whole_arrays, name, array.shape, array)
     return comm.gather_objects(whole_arrays.hexdigest())[0]
 
 

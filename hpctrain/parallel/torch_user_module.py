@@ -43,6 +43,7 @@ from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.tracing.torch_deferred_init import materialize, stand_in, standing_in, why_whole, without_memory
+from hpctrain.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
 from hpctrain.tracing.torch_pytree import tensors_in
 
 
@@ -63,9 +64,18 @@ class UserModule:
     _is_in_loop = False  # whether the user's code gets its outputs
 
     def __init__(
-        self, module: torch.nn.Module, example_inputs: Any = (), placements: Mapping[str, LayerPlacement] | None = None
+        self,
+        module: torch.nn.Module,
+        example_inputs: Any = (),
+        placements: Mapping[str, LayerPlacement] | None = None,
+        *,
+        sharded: bool = False,
     ) -> None:
-        """`example_inputs`: see `torch_pytree.call_with`. `placements`: default: those that the module defines."""
+        """`example_inputs`: see `torch_pytree.call_with`. `placements`: default: those that the module defines.
+
+        `sharded`: `build` leaves weights without memory to the buckets, which fill and shard one after the other.
+        """
+        self._sharded = sharded
         self._module, self._inputs, self._placements = module, example_inputs, placements
         self._axes = ModelAxes()
         self._layers: PlacedLayers | None = None
@@ -181,7 +191,13 @@ class UserModule:
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Uses the module itself, and reduces its parameters to those of this rank."""
+        if self._leaves_to_buckets(chunks):
+            stand_in(self._module)
+            return self._cut(None)
         return self._split(self._cut(chunks), chunks)
+
+    def _leaves_to_buckets(self, chunks: Mapping[int, range] | None) -> bool:
+        return self._sharded and chunks is None and not (self._layers or self._samples)
 
     def free_others(self, stage: Stage) -> None:
         """Unless the user's code refers to them."""
@@ -228,6 +244,7 @@ class UserModule:
             layers.place(optimizers)
         else:
             materialize(stage.model.parameters())
+        allocate_initial_state(optimizers)
         if samples and chunks and is_cut:
             samples.keep(stage, chunks, self.names)
         return replace(stage, chunks=samples.chunks, domain=samples.part) if samples else stage
@@ -253,7 +270,7 @@ class LoopModule(UserModule):
         seed: int,
     ) -> None:
         check_trained(module)
-        super().__init__(module, example_inputs, placements)
+        super().__init__(module, example_inputs, placements, sharded=settings.shard == "parameters")
         self._optimizers, self._settings, self._seed = optimizers, settings, seed
 
     def _guarding(self, axes: ModelAxes) -> Mapping[str, Group]:
@@ -294,10 +311,9 @@ class LoopModule(UserModule):
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Also reduces the optimizers."""
-        if self._settings.shard == "parameters" and chunks is None and not (self._layers or self._samples):
-            stand_in(self._module)  # trained weights get their values bucket by bucket, as they are sharded
-            materialize(parameter for parameter in self._module.parameters() if not parameter.requires_grad)
-            return self._cut(None)
+        repeat_initial_state(self._optimizers)
+        if self._leaves_to_buckets(chunks):
+            return super().build()
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)

@@ -18,8 +18,8 @@ from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import check_installed, loading, model_folder
 from hpctrain.pretrained.placements import known_placements, placements_of
-from hpctrain.pretrained.torch_weights import UnreadWeights, load_unread
-from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.pretrained.torch_weights import load_unread
+from hpctrain.tracing.torch_deferred_init import defer, materialize
 from hpctrain.train.task import Task
 
 _ATTENTION_DROPOUT = ("attn_pdrop", "attention_dropout", "attention_probs_dropout_prob")
@@ -103,7 +103,8 @@ class PretrainedTask(Task):
         placements = placements_of(model)
         model = self._with_lora(model.train(), new) if self._settings.lora else model.train()
         model.tensor_placements = partial(known_placements, placements, self._name)
-        UnreadWeights(unread)
+        for parameter, read in unread.items():
+            defer(parameter, read)
         trainable: torch.nn.Module = model
         return trainable
 

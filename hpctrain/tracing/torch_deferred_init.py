@@ -9,30 +9,35 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from math import prod, sqrt
 from typing import Any, TypeVar
 
 import numpy as np
 import torch
+from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.freed_memory import only_new_objects, returning_freed_memory
+from hpctrain.arrays.library import library_of
 from hpctrain.formatting import size
 from hpctrain.tracing.torch_init_recorder import RECORDER, AsOnCPU, Recorder, exchange
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 M = TypeVar("M", bound=torch.nn.Module)
 
 _WHOLE = "_made_whole"  # attribute of a module: why its weights could not be deferred
 _DEVICE = "_future_device"  # attribute of a weight without memory
 _MOVES = ("to", "cuda", "cpu")
+_SMALLEST_EXPERT = 16  # rows and columns of each matrix in a stack; kernels of Conv1d have fewer
 
 
 def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     """Return the module that `make(*args, **kwargs)` creates, without allocating its large weights until `distribute`.
 
-    So a model that does not fit on one rank can be cut into stages. Its weights get the values that they would have
-    had, and must be the same on all ranks: call `torch.manual_seed` before. Until `distribute`, the module can be
-    moved to a GPU and passed to an optimizer, but it cannot compute, and you cannot load weights into it.
+    So a model that does not fit on one rank can be sharded, or cut into stages. Its weights get the values that they
+    would have had, and must be the same on all ranks: call `torch.manual_seed` before. Until `distribute`, the module
+    can be moved to a GPU and passed to an optimizer, but it cannot compute, and you cannot load weights into it.
 
     This works for weights that torch's functions initialise on the CPU. If `make` does something else, for example
     reads weights from a file, it is called again, and the module is an ordinary one; `distribute` then prints a note
@@ -58,6 +63,39 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     note = f"each rank has first created the whole model ({whole}), because its function cannot be recorded: {reason}"
     object.__setattr__(module, _WHOLE, note)
     return module
+
+
+@dataclass(frozen=True)
+class _DeferredValues:
+    """In the place of a `Recorder`, for one weight."""
+
+    compute: Callable[[], torch.Tensor]
+    checksum: int = 0
+
+    def check_unchanged(self, tensor: torch.Tensor) -> None:
+        """No code of a user sees it."""
+
+    def give_memory(self, tensors: Sequence[torch.Tensor]) -> None:
+        for tensor in tensors:
+            exchange(tensor, self.compute().to(tensor.dtype).contiguous())
+            delattr(tensor, RECORDER)
+
+
+def defer(weights: torch.Tensor, compute: Callable[[], torch.Tensor]) -> None:
+    """Free a parameter: it is then like one of `deferred_init`, and gets the result of `compute` as its values."""
+    exchange(weights, torch.empty(weights.shape, dtype=weights.dtype, device="meta"))
+    setattr(weights, RECORDER, _DeferredValues(compute))
+
+
+def deferred_values(weights: torch.Tensor) -> torch.Tensor:
+    """Those of a parameter that was passed to `defer`, which stays without memory."""
+    source: _DeferredValues = getattr(weights, RECORDER)
+    return source.compute().to(weights.dtype)
+
+
+def is_deferred(tensor: torch.Tensor) -> bool:
+    """Whether it is a weight that has no memory yet, or only a stand-in."""
+    return hasattr(tensor, RECORDER)
 
 
 def allow_moves(module: torch.nn.Module) -> None:
@@ -120,14 +158,46 @@ def stand_in(module: torch.nn.Module, dtype: torch.dtype | None = None) -> None:
     ModelError if weights were changed since `deferred_init`.
     """
     generator = torch.Generator().manual_seed(0)
+    stacks: dict[object, torch.Tensor] = {}
     for its in module.parameters():
         if its.is_meta and hasattr(its, RECORDER):
             getattr(its, RECORDER).check_unchanged(its)
-            strides = range(its.ndim, 0, -1)
-            length = 1 + sum(stride * (number - 1) for stride, number in zip(strides, its.shape, strict=True))
-            bound = 2 / sqrt(prod(its.shape[1:]))  # keeps the scale of activations, also through many layers
-            row = torch.empty(length, dtype=dtype or its.dtype).uniform_(-bound, bound, generator=generator)
-            exchange(its, row.to(device_of(its)).as_strided(its.shape, tuple(strides)))
+            kind = its.shape, dtype or its.dtype, device_of(its)
+            if its.ndim == 3 and len(its) > 1 and min(its.shape[1:]) >= _SMALLEST_EXPERT:
+                if kind not in stacks:  # grouped_mm needs dense, aligned matrices, so layers of experts share one
+                    stacks[kind] = _overlapping(*kind, (8, its.shape[2], 1), generator)
+                exchange(its, stacks[kind])
+            else:
+                exchange(its, _overlapping(*kind, range(its.ndim, 0, -1), generator))
+
+
+def _overlapping(
+    shape: Sequence[int], dtype: torch.dtype, device: torch.device, strides: Sequence[int], generator: torch.Generator
+) -> torch.Tensor:
+    length = 1 + sum(stride * (number - 1) for stride, number in zip(strides, shape, strict=True))
+    bound = 2 / sqrt(prod(shape[1:]))  # keeps the scale of activations, also through many layers
+    row = torch.empty(length, dtype=dtype).uniform_(-bound, bound, generator=generator)
+    return row.to(device).as_strided(shape, tuple(strides))
+
+
+class DenseStandIns(TorchFunctionMode):
+    """Context in which a function that refuses the strides of a stand-in, as `view` may, gets a temporary copy."""
+
+    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        try:
+            return function(*args, **kwargs or {})
+        except RuntimeError:
+            if not any(library_of(tensor).is_overlapping(tensor) for tensor in tensors_in(args)):
+                raise
+        return function(*each_tensor(args, torch.Tensor.contiguous), **kwargs or {})
+
+
+def move_with_stand_ins(module: torch.nn.Module, device: torch.device | str) -> None:
+    """`module.to(device)`, which alone would give each stand-in the memory of the whole weight."""
+    for weights in filter(is_deferred, module.parameters()):
+        row = weights.detach().as_strided((weights.untyped_storage().nbytes() // weights.itemsize,), (1,))
+        exchange(weights, row.to(device).as_strided(weights.shape, weights.stride()))
+    module.to(device)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from hpctrain.errors import ModelError
 from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
-_SMALL_BYTES = 64 * 1024  # tensors up to this size are ordinary ones
+SMALL_BYTES = 64 * 1024  # tensors up to this size are ordinary ones
 # size of the last used large tensors that stay in memory, because most are used again soon
 _RECENT_BYTES = 16 * 1024 * 1024
 _MOST_BYTES = 64 * 1024 * 1024  # maximum size of values from elsewhere, such as a file, that must be kept
@@ -167,7 +167,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
             makes.append(None)
             if id(its) in given:
                 return given[id(its)][1]
-            if its.untyped_storage().nbytes() <= _SMALL_BYTES:
+            if its.untyped_storage().nbytes() <= SMALL_BYTES:
                 return its
             if any(_key(its) == _key(other) for other, _ in given.values()):
                 raise NotFollowed(f"{function} returns memory that it is given")

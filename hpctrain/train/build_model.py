@@ -23,10 +23,10 @@ from hpctrain.train.engines.build_engine import Build, EngineBuilder
 from hpctrain.train.engines.engine import TimedEngine
 
 
-def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None) -> Blocks:
+def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None, *, sharded: bool = False) -> Blocks:
     """The whole model. Its weights have no memory yet, except those of a user's own model that ranks will not divide.
 
-    `size_check`: gets the size of the model before it takes much memory.
+    `size_check`: gets the size of the model before it takes much memory. `sharded`: see `LayerBlocks`.
 
     Raises ModelError if model and data do not fit together.
     """
@@ -42,16 +42,21 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
 
         from hpctrain.parallel.torch_user_module import UserModule
 
-        deferred = (parallel.pipeline, parallel.tensor) != (1, 1)
+        deferred = sharded or (parallel.pipeline, parallel.tensor) != (1, 1)
         module = own_module(settings, **sizes, deferred=deferred, size_check=size_check)
-        return UserModule(module, torch.tensor(first_samples(data, 2).inputs))
+        return UserModule(module, torch.tensor(first_samples(data, 2).inputs), sharded=sharded)
     check_sequences(job, shape)
     if size_check:
         size_check.check(built_in_size(settings, shape, num_outputs))
     xp: Any = None if settings.engine == "torch" else import_module(settings.engine)
     splits_inputs = job.data.partition == "feature"
     return built_in_model(
-        settings, xp, **sizes, sequence_parallel=parallel.sequence_parallel, splits_inputs=splits_inputs
+        settings,
+        xp,
+        **sizes,
+        sequence_parallel=parallel.sequence_parallel,
+        splits_inputs=splits_inputs,
+        sharded=sharded,
     )
 
 

@@ -67,7 +67,7 @@ class BuiltInTask:
         # This rank's part of the model, and its optimizer.
         builder = engine_builder(job, data, group)
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
-        model = ranks.each(lambda: create_model(job, data, fits))
+        model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))

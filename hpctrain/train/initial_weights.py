@@ -22,6 +22,7 @@ from hpctrain.job.settings import Training
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices
 from hpctrain.parallel.partial_state import names_of_weights
+from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.state import ArrayKind, WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import shell_line
@@ -52,26 +53,48 @@ class _Converted:
         return self._given[name.removeprefix("model/")].read(slices).astype(self.arrays[name].dtype, copy=False)
 
 
+def load_weights(model: Any, path: str | Path, *, new_weights: Sequence[str] = ()) -> None:
+    """Load weights into a distributed model. Each rank reads only its part, so none needs memory for all. All ranks.
+
+    Args:
+        model: after `distribute`, and before `Run.track`, which loads the checkpoint of a continued run.
+        path: a safetensors file, a run directory, or one of its checkpoints.
+        new_weights: patterns of the names of weights that keep their values, such as "head.*".
+
+    Raises SettingsError, on all ranks, if the weights cannot be read or do not fit.
+    """
+    patterns = [new_weights] if isinstance(new_weights, str) else new_weights
+    _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"))
+
+
 def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any) -> str:
-    """Each rank reads its part; returns a note. All ranks; raises SettingsError on all of them."""
+    """`load_weights` for a job; returns a note."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
-    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     if key := settings.initial_weights_key:
+        ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
         ranks.each(lambda: None if world.rank else verify_signature(path, key))
+    labels = "training.initial_weights", "training.new_weights"
+    return _load(path, settings.new_weights, synchronizer, module, labels)
+
+
+def _load(path: Path, patterns: Sequence[str], synchronizer: Synchronizer, module: Any, labels: tuple[str, str]) -> str:
+    """`labels`: what messages call the path and the patterns."""
+    world = synchronizer.plan.world
+    ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     try:
         given, description = _open(path, world.comm, ranks)
     except CheckpointError as error:
-        raise SettingsError(f"training.initial_weights: {error}") from None
+        raise SettingsError(f"{labels[0]}: {error}") from None
     with synchronizer.state.full_state() as segments:
         own = {one.name.removeprefix("model/"): one for one in segments if one.kind == "model"}
         kinds = {name: ArrayKind(one.global_shape, OnHost(one.values).dtype.name) for name, one in own.items()}
         expected = {name: kind for of_rank in ranks.gather(kinds) for name, kind in of_rank.items()}
-        is_new = partial(_matches, patterns=settings.new_weights)
+        is_new = partial(_matches, patterns=patterns)
         fresh = WholeState(world, [one for name, one in own.items() if is_new(name)])
     tied = [names for of_rank in ranks.gather([*names_of_weights(module).values()]) for names in of_rank]
-    for pattern in settings.new_weights:
+    for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in (*expected, *given)):
-            raise SettingsError(f'training.new_weights: "{pattern}" fits no weight; there are {_some([*expected])}')
+            raise SettingsError(f'{labels[1]}: "{pattern}" fits no weight; there are {_some([*expected])}')
     given = {name: array for name, array in given.items() if not is_new(name)}
     for names in tied:  # a file may have them under one name
         if found := next((given[name] for name in names if name in given), None):
@@ -79,7 +102,7 @@ def load_initial_weights(settings: Training, synchronizer: Synchronizer, module:
             given |= {name: found for name in names if name in expected}
     new = [name for name in expected if is_new(name) and name not in given]
     given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
-    _check_fit(path, given, expected)
+    _check_fit(path, given, expected, labels)
     synchronizer.state.load_full_state(_Converted(given, expected))
     return f"starts from {description}" + f"; new: {_some(new)}" * bool(new)
 
@@ -121,7 +144,9 @@ def _kind_of(path: Path) -> str:
     return "file"
 
 
-def _check_fit(path: Path, given: Mapping[str, _Given], expected: Mapping[str, ArrayKind]) -> None:
+def _check_fit(
+    path: Path, given: Mapping[str, _Given], expected: Mapping[str, ArrayKind], labels: tuple[str, str]
+) -> None:
     problems = {
         "missing there": [name for name in expected if name not in given],
         "not in the model": [name for name in given if name not in expected],
@@ -139,8 +164,8 @@ def _check_fit(path: Path, given: Mapping[str, _Given], expected: Mapping[str, A
             f'"{layer}{".*" * (layer not in (*given, *expected))}"' for layer in [*layers][:_MOST_SHOWN]
         )
         raise SettingsError(
-            f"training.initial_weights: {path} does not fit the model; {listed}. To leave these out and start them "
-            f"from random values, as for a new head, set training.new_weights = [{patterns}]"
+            f"{labels[0]}: {path} does not fit the model; {listed}. To leave these out and start them "
+            f"from random values, as for a new head, set {labels[1]} = [{patterns}]"
         )
 
 

@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "optim": {"layout", "arrays"},
     "compress": {"layout", "arrays"},
     "data": {"layout", "arrays"},
-    "layers": {"layout", "arrays", "nn", "parallel"},
+    "layers": {"layout", "arrays", "nn", "tracing", "parallel"},
     "models": {"layout", "arrays", "nn", "tracing", "parallel", "layers"},
     "checkpoint": {"layout", "comm"},
     "resilience": {"layout", "comm"},

@@ -16,7 +16,7 @@ TEMPLATE = (
 
 
 def save_model(folder: Path, kind: str, **options: Any) -> Path:
-    """`kind`: gpt2, llama (stored in bfloat16, in several files), bert, vit or resnet."""
+    """`kind`: gpt2, llama (stored in bfloat16, in several files), mixtral, bert, vit or resnet."""
     import torch
     import transformers as hf
 
@@ -30,7 +30,9 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
             hf.GPT2Config(n_embd=32, n_inner=640, n_layer=2, n_head=4, **text, **dropouts | options)
         )
     elif kind == "llama":
-        model = hf.LlamaForCausalLM(hf.LlamaConfig(num_key_value_heads=2, **sizes, **text, **options)).bfloat16()
+        model = hf.LlamaForCausalLM(hf.LlamaConfig(num_key_value_heads=2, **sizes | text | options)).bfloat16()
+    elif kind == "mixtral":
+        model = hf.MixtralForCausalLM(hf.MixtralConfig(num_key_value_heads=2, num_local_experts=3, **sizes, **text))
     elif kind == "bert":
         model = hf.BertForMaskedLM(hf.BertConfig(**sizes, **text))
     elif kind == "vit":

@@ -55,7 +55,13 @@ class NnState:
     """Implements `State`."""
 
     def __init__(
-        self, values: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]], optimizer: Optimizer, *, updates: bool
+        self,
+        values: Mapping[str, Any],
+        shapes: Mapping[str, tuple[int, ...]],
+        optimizer: Optimizer,
+        *,
+        updates: bool,
+        loaded: Mapping[str, slice] | None = None,
     ) -> None:
         """State of parameters.
 
@@ -64,8 +70,9 @@ class NnState:
             shapes: of the whole parameters.
             optimizer: of all of them.
             updates: whether this rank's optimizer updates any weights. If other ranks update all, it has no state.
+            loaded: the elements of each whole array that this rank loads, if others load the rest.
         """
-        self._values = values
+        self._values, self._loaded = values, loaded
         self._shapes = shapes
         self._optimizer = optimizer
         state = optimizer.state_dict()
@@ -94,8 +101,10 @@ class NnState:
         """Writes into the existing arrays."""
         check_model(source, {name: (self._shapes[name], (value.dtype.name,)) for name, value in self._values.items()})
         for name, value in self._values.items():
-            flat = value.reshape(-1)
-            library_of(flat).from_host(read_elements(source, f"model/{name}", [self._held(name, value)]), flat)
+            flat, elements = value.reshape(-1), self._held(name, value)
+            if self._loaded:
+                flat = flat[elements := self._loaded[name]]
+            library_of(flat).from_host(read_elements(source, f"model/{name}", [elements]), flat)
         found = {name.removeprefix("optimizer/") for name in source.arrays if name.startswith("optimizer/")}
         if not found:
             return

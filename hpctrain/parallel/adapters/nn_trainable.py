@@ -79,11 +79,17 @@ class NnTrainable:
         if isinstance(optimizer, Muon):
             optimizer.over_matrices = self._whole_matrices(optimizer, plan)
         values = {parameter: value for parameter, _, value in self._weights}
+        loaded = {
+            self._named[slot.index][0]: _owned_part(slot, plan.weight_sync.loaded_part(bucket.weights))
+            for slots, bucket in zip(self._cuts, self.buckets, strict=True)
+            for slot in slots
+        }
         self.state = NnState(
             {name: values[parameter] for name, parameter in self._named},
             shapes,
             optimizer,
             updates=any(owned.start < owned.stop for owned in self.owned),
+            loaded=None if on_demand else loaded,
         )
         give_back_freed_memory()  # the previous memory of the state, which has the same size
 

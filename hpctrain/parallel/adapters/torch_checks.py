@@ -74,6 +74,8 @@ def check_optimizer(optimizer: Any) -> None:
         )
     if isinstance(optimizer, torch.optim.SparseAdam):
         raise ModelError(f"the optimizer {kind} needs sparse gradients, but averaged gradients are dense: use Adam")
+    if type(optimizer) is torch.optim.Adagrad:  # see `repeat_initial_state`
+        return
     if any(torch.is_tensor(its) and its.is_meta for state in optimizer.state.values() for its in state.values()):
         raise ModelError(
             f"the optimizer {kind} initialises its state immediately, but weights are not allocated yet after "

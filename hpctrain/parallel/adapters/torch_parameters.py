@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from math import prod
 from typing import Any
 
@@ -12,7 +13,9 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.library import bits_of, dtype_name
+from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
+from hpctrain.tracing.torch_deferred_init import is_deferred, leave_without_memory, materialize
 
 PIECE = 2**17
 """Number of elements: an update passes several times over weights, gradients and state, which then stay in the cache.
@@ -57,6 +60,22 @@ class ParameterPlace:
     def flattened(self, tensor: torch.Tensor) -> torch.Tensor:
         """The inverse of `shaped`; a copy if the tensor has other strides."""
         return (tensor.permute(self.order) if self.order else tensor).reshape(-1)
+
+
+def initial_bucket(places: Sequence[ParameterPlace], length: int, group: Group) -> torch.Tensor:
+    """The values that these parameters have on rank 0, which alone draws or reads deferred ones: 1-D. All ranks."""
+    parameters = [place.parameter for place in places]
+    if group.rank:
+        for parameter in parameters:
+            leave_without_memory(parameter)
+    elif waiting := [*filter(is_deferred, parameters)]:
+        materialize(waiting)
+    dtype = reduce(torch.promote_types, (parameter.dtype for parameter in parameters))
+    whole = torch.zeros(length, dtype=dtype, device=parameters[0].device)
+    for place in () if group.rank else places:
+        place.view(whole).copy_(place.parameter.detach())
+    group.broadcast(whole)
+    return whole
 
 
 def channels_last_order(tensor: torch.Tensor) -> tuple[int, ...]:

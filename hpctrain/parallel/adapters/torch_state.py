@@ -39,13 +39,14 @@ class TorchState:
         steps: Sequence[OptimizerStep],
         *,
         has_all_weights: bool,
+        loaded_part: Callable[[torch.Tensor], slice] = lambda weights: slice(0, len(weights)),
         own: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor,
         loaded: Callable[[], None] = lambda: None,
     ) -> None:
-        """`names` and `places` of the trained parameters; for each bucket the part that this rank updates.
+        """`names` of the trained parameters, `places` of these and of sharded frozen ones, this rank's `parts`.
 
         `has_all_weights`: all weights of the buckets exist between steps, not only that part. `own` returns the stored
-        value of a tensor that is not trained. `loaded` is called after each `load`.
+        value of a tensor that is not trained. `loaded` is called after each `load`. `loaded_part`: see `WeightSync`.
         """
         self.model = model
         self._names = names
@@ -55,6 +56,7 @@ class TorchState:
         self._parts = parts
         self._steps = steps
         self._has_all_weights = has_all_weights
+        self._loaded_part = loaded_part
         self._own = own
         self._loaded = loaded
         self.keeps_objects = False  # whether extra state that is no tensor stays in the module, and is not saved
@@ -157,6 +159,11 @@ class TorchState:
                 values = _bits(part.of(elements).to(weights.dtype))
                 yield Segment(name, shape, elements.start - place.start, values, order=place.order)
 
+    def gathered_weights(self) -> Iterator[tuple[str, np.ndarray]]:
+        """The whole `weights` of parameters that gather themselves, one at a time, in the order of names. All ranks."""
+        parameters = dict(self.model.named_parameters())
+        return ((name, _bits(parameters[name])) for name in sorted(parameters))
+
     @torch.no_grad()
     def load(self, source: StateSource) -> None:
         """Writes weights into the existing tensors."""
@@ -186,20 +193,17 @@ class TorchState:
         self._loaded()
 
     def _load_weights(self, source: StateSource, name: str, place: ParameterPlace) -> None:
-        """Load the weights that the model uses, if they are on this rank, and separately stored ones that this rank
-        updates.
-        """
-        part = self._parts[place.bucket]
-        own = part.within(place)
-        first, last = own.start - place.start, own.stop - place.start
-        if self._has_all_weights:
-            values = place.flattened(from_host(source.read(name), part.weights))
-            self._buckets[place.bucket].weights[place.start : place.stop] = values
-            values = values[first:last]
-        else:
-            values = from_host(read_elements(source, name, [slice(first, last)], place.order), part.weights)
-        if part.is_apart:
-            part.of(own).copy_(values)
+        """Read this rank's share of the weights that the model uses, which includes those that it updates."""
+        part, weights = self._parts[place.bucket], self._buckets[place.bucket].weights
+        share = self._loaded_part(weights)
+        target = OwnedPart(weights[share], share.start) if self._has_all_weights else part
+        elements = target.within(place)
+        wanted = slice(elements.start - place.start, elements.stop - place.start)
+        read = OwnedPart(from_host(read_elements(source, name, [wanted], place.order), part.weights), elements.start)
+        target.of(elements).copy_(read.weights)
+        if part.is_apart and target is not part:
+            own = part.within(place)
+            part.of(own).copy_(read.of(own))
 
     def _named(self, *, skips_objects: bool = True) -> Iterator[Named]:
         """The tensors of state_dict(), tied weights with each of their names."""

@@ -7,7 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import partial, reduce
+from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPass
 from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statistics_of
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
+from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
@@ -34,6 +35,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     ParameterViews,
     channels_last_order,
     in_own_storage,
+    initial_bucket,
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep
@@ -46,8 +48,6 @@ from hpctrain.parallel.parts.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
-from hpctrain.tracing.torch_deferred_init import materialize
-from hpctrain.tracing.torch_init_recorder import RECORDER
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
@@ -57,9 +57,9 @@ class TorchTrainable:
     """Implements `Trainable` for a torch.nn.Module and its optimizers.
 
     Every rank starts with the weights of rank 0. They are moved into flat buckets, and the parameters become views of
-    them; parameters that are not trained stay where they are. A gradient is moved into its gradient buffer as soon as
-    autograd has computed it, while it is still in the cache, and `p.grad` becomes a view as well. The model must be on
-    its final device, with its final dtype: a later change would not affect the buckets.
+    them; for parameters that are not trained see `FrozenShards`. A gradient is moved into its gradient buffer as soon
+    as autograd has computed it, while it is still in the cache, and `p.grad` becomes a view as well. The model must be
+    on its final device, with its final dtype: a later change would not affect the buckets.
     """
 
     def __init__(
@@ -81,6 +81,7 @@ class TorchTrainable:
         self._optimizers = optimizers
         self._parameters = [parameter for _, parameter in named]
         kept_as = kept_dtypes(model, plan.precision)
+        self._frozen = FrozenShards(model, plan, kept_as)
         self._untrained = Untrained(model, plan.precision, self._group)
         entries = [
             BucketParameter(
@@ -123,20 +124,22 @@ class TorchTrainable:
         self._views = ParameterViews(self._names, self._parameters)
         self._shares_buffers = plan.execution_mode.together and not plan.weight_sync.has_replicas
         self._statistics, self._buffers = self._make_buffers(plan)
+        places, buckets, parts = self._frozen.after(self._places, self.buckets, self._parts)
         self.state = TorchState(
             model,
             self._names,
-            self._places,
-            self.buckets,
-            self._parts,
+            places,
+            buckets,
+            parts,
             self._steps,
             has_all_weights=self._on_demand is None,
+            loaded_part=plan.weight_sync.loaded_part,
             own=self._untrained.own,
             loaded=self._statistics.note_agreement,
         )
         if self._on_demand:
-            weights, own = [bucket.weights for bucket in self.buckets], [part.weights for part in self._parts]
-            self._on_demand.watch(model, self._places, weights, own)
+            weights, own = [bucket.weights for bucket in buckets], [part.weights for part in parts]
+            self._on_demand.watch(model, places, weights, own)
         self._state_changed = [False] * len(optimizers)
         self._num_in_bucket = [len(slots) for slots in cuts]
         self._missing: list[int] = []  # for each bucket, number of gradients that the current pass has not computed yet
@@ -161,16 +164,11 @@ class TorchTrainable:
     ) -> tuple[Bucket, OwnedPart]:
         """Fill a bucket with rank 0's weights; returns this rank's part: a view, or a copy with more bits."""
         parameters = [self._parameters[slot.index] for slot in slots]
-        if waiting := [parameter for parameter in parameters if hasattr(parameter, RECORDER)]:
-            materialize(waiting)
         places = [(slot.start, tuple(parameter.shape)) for slot, parameter in zip(slots, parameters, strict=True)]
         like = torch.empty(0, dtype=kept_as[parameters[0]], device=parameters[0].device)
         weights, seen = plan.weight_sync.allocate_weights(like, plan.bucket_length(slots, like.itemsize))
-        whole = like.new_zeros(len(weights), dtype=reduce(torch.promote_types, (p.dtype for p in parameters)))
-        for slot, parameter in zip(slots, parameters, strict=True):
-            self._places[slot.index].view(whole).copy_(parameter.detach())
-        # Ranks with shared weights all write them, so they must first have the same values.
-        weights.copy_(self._group.broadcast(whole))
+        whole = initial_bucket([self._places[slot.index] for slot in slots], len(weights), self._group)
+        weights.copy_(whole)  # ranks with shared weights all write them
         part = _owned_part(weights, whole, plan)
         gradients_like = part.weights if plan.gradient_sync.temporary_buffers else like
         gradient_buffer = plan.gradient_sync.allocate(gradients_like, len(weights), places)
@@ -218,9 +216,8 @@ class TorchTrainable:
         }
 
     def untrained(self) -> Sequence[torch.Tensor]:
-        """The module's buffers and frozen parameters."""
-        frozen = [parameter.detach() for parameter in self._model.parameters() if not parameter.requires_grad]
-        return [*self._model.buffers(), *frozen]
+        """The module's buffers, and the frozen parameters that are not sharded."""
+        return [*self._model.buffers(), *(parameter.detach() for parameter in self._frozen.whole)]
 
     def statistics(self) -> Sequence[torch.Tensor]:
         """The running statistics of normalisation layers."""
@@ -442,9 +439,10 @@ class TorchTrainable:
             disconnect_matrices(optimizer)
             if isinstance(step, PieceStep):
                 step.close()
-        for place in self._places:
+        places, _, parts = self._frozen.after(self._places, self.buckets, self._parts)
+        for place in places:
             place.parameter.grad = None
-            place.parameter.data = place.shaped(self._parts[place.bucket].weights.new_empty(place.stop - place.start))
+            place.parameter.data = place.shaped(parts[place.bucket].weights.new_empty(place.stop - place.start))
         self._untrained.restore()
         steps = [WholeStep(optimizer, self._places) for optimizer in self._optimizers]
         TorchState(self._model, self._names, (), (), (), steps, has_all_weights=True).load(state)

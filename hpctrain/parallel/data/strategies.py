@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
+from hpctrain.comm.available_memory import left_by_ulimit
 from hpctrain.comm.copy_on_write import reports_written_pages
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError, SettingsError
@@ -200,7 +201,7 @@ def _sharded(inputs: StrategyInputs) -> Components:
     if settings.compression != "none":
         compressed = CompressedShards(group, shards, settings, inputs.seed)
         return Components(shards, compressed, GatheredWeights(group, shards, _weights_transport(inputs)))
-    shares_memory = not _why_not_shared(inputs)
+    shares_memory = not _why_not_shared(inputs) and not _needs_own_shards(inputs)
     nodes_per_group = _nodes_per_group(inputs) if shares_memory else 0
     if nodes_per_group and group.num_nodes == 1:
         slices = NodeSlices(group.local_rank, group.local_size, group.nodes.num_leaders)
@@ -246,6 +247,23 @@ def _private_shards(inputs: StrategyInputs) -> DisjointPartition:
 def _weights_transport(inputs: StrategyInputs) -> DeviceTransport | None:
     """Ranks start gradients without comparing, so weights go by the group's own, on which every call is compared."""
     return inputs.transport and (inputs.hybrid or inputs).group.transport(inputs.like)
+
+
+def _needs_own_shards(inputs: StrategyInputs) -> bool:
+    """Whether the one copy of a node cannot take the place of shard=parameters. All ranks.
+
+    Each rank maps all of it, which counts against `ulimit -v`, and has the frozen weights in its own memory.
+    """
+    if inputs.settings.shard != "parameters" or not is_torch(inputs.model):
+        return False
+    from hpctrain.tracing.torch_deferred_init import is_deferred
+
+    weights = [*inputs.model.parameters()]
+    trained = sum(p.nbytes for p in weights if p.requires_grad)
+    frozen = sum(p.nbytes for p in weights if not p.requires_grad and is_deferred(p))
+    mapped = 4 * trained + frozen  # two views of the weights, and Adam's state
+    is_needed = (frozen > trained and not inputs.in_stages) or mapped > left_by_ulimit() / 2
+    return any(inputs.group.comm.gather_objects(is_needed))
 
 
 def _sharded_gradients(inputs: StrategyInputs, shards: DisjointPartition) -> GradientSync:

@@ -63,11 +63,14 @@ class EngineBuilder:
         optimizer: Any
         if self.library == "torch":
             from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+            from hpctrain.tracing.torch_deferred_init import move_with_stand_ins
+            from hpctrain.tracing.torch_initial_state import WithoutInitialState
 
             _check_rates(self.optimizer, self.training.dtype)
-            stage.model.to(use_torch_device(self.device, self.world))
+            move_with_stand_ins(stage.model, use_torch_device(self.device, self.world))
             leave_compiler_unloaded()
-            optimizer = build_torch_optimizer(self.optimizer, _trained(stage))
+            with WithoutInitialState():
+                optimizer = build_torch_optimizer(self.optimizer, _trained(stage))
         else:
             optimizer = build_optimizer(self.optimizer, stage.model.named_parameters())
         set_lr_factors(optimizer, self.optimizer.lr_factors, [*stage.model.named_parameters()])

@@ -72,7 +72,8 @@ def why_too_large(job: Job, train: SampleSizes, mesh: Mesh, room: Room, model: M
     if job.model.engine == "cupy":
         return ""
     if need.total > room.rank_bytes and has_gpu(job.model.engine, job.run.device):
-        need = LeastMemory(need.weights)
+        is_sharded = job.parallel.shard == "parameters"  # weights pass through the host one at a time
+        need = LeastMemory(0 if is_sharded else need.weights)
     if need.total <= room.rank_bytes:
         return ""
     has = f"a rank needs at least {need}, but {room}"

@@ -222,6 +222,8 @@ def _from_shapes(
     if blocks and mesh.axes["experts"] > 1:
         step = replace(step, shared_bytes=shared_bytes(job, blocks))
     frozen = model.frozen * np.dtype(job.training.dtype).itemsize / (mesh.axes["pipeline"] * mesh.axes["tensor"])
+    if job.parallel.shard == "parameters" and mesh.axes["pipeline"] == 1:
+        frozen /= mesh.axes["data"] * mesh.axes["domain"]
     return JobForecast(step, None, batch_size, free, str(reason), frozen)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,7 +18,15 @@ from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.stateful import seed_generator
-from hpctrain.tracing.torch_deferred_init import allow_moves, deferred_init, stand_in, standing_in
+from hpctrain.tracing.torch_deferred_init import (
+    DenseStandIns,
+    allow_moves,
+    deferred_init,
+    stand_in,
+    standing_in,
+    without_memory,
+)
+from hpctrain.tracing.torch_initial_state import WithoutInitialState
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
@@ -62,7 +71,8 @@ def create_module(
 def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
     """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
     has_step = overrides(task, "step")
-    with standing_in(module), evaluation_mode(module), torch.set_grad_enabled(has_step):
+    dense = DenseStandIns() if without_memory(module) else nullcontext()
+    with standing_in(module), dense, evaluation_mode(module), torch.set_grad_enabled(has_step):
         outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
         return LossTerms(task, upcast(outputs), example, 2)
 
@@ -77,9 +87,9 @@ def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tu
     """One or several, and the learning rate that the schedule scales; each group has its factor of that."""
     optimizer = task.optimizer(module)
     if optimizer is None:
-        optimizer = build_torch_optimizer(
-            settings, [weights for weights in module.parameters() if weights.requires_grad]
-        )
+        trained = [weights for weights in module.parameters() if weights.requires_grad]
+        with standing_in(module), WithoutInitialState():  # the implementation depends on their device
+            optimizer = build_torch_optimizer(settings, trained)
         set_lr_factors(optimizer, settings.lr_factors, [*module.named_parameters()])
         return optimizer, settings.lr
     if not all(isinstance(one, torch.optim.Optimizer) for one in one_or_more(optimizer)):

@@ -39,6 +39,7 @@ from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_deferred_init import standing_in
+from hpctrain.tracing.torch_initial_state import allocate_initial_state
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged
 from hpctrain.train.engines.torch_engine import TorchEngine
@@ -145,6 +146,7 @@ class TaskWorkload:
             checkpoint_activations(stage)
         optimizers = one_or_more(optimizer_of(self._task, stage.module, self._job.optimizer)[0])
         keep_own(optimizers, stage.model)
+        allocate_initial_state(optimizers)
         prepare = partial(self._prepare, device=self._device)
         sixteen_bits = Precision(self.training.precision).sixteen_bits
         return _TimedTaskEngine(self._task, stage, optimizers, self._model.terms, prepare, sixteen_bits)

@@ -17,6 +17,7 @@ from hpctrain.job.settings import Job
 from hpctrain.run.model_state import ArraysBelow
 from hpctrain.run.state_tree import decode
 from hpctrain.run.stateful import generators_kept
+from hpctrain.tracing.torch_deferred_init import defer, is_deferred
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
@@ -53,13 +54,21 @@ class TrainedTask:
         return on_device(batch, next(self.module.parameters()).device, in_float64=self._in_float64)
 
 
-def load_task(job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool) -> TrainedTask:
-    """Raises ModelError if the task cannot be created, or its model does not fit the checkpoint."""
+def load_task(
+    job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool, deferred: bool = False
+) -> TrainedTask:
+    """Raises ModelError if the task cannot be created, or its model does not fit the checkpoint.
+
+    `deferred`: large weights of a pretrained model are left to `deferred_values`.
+    """
     advice = "pass the task that was trained, as in hpctrain.load_model(run, task=Rain(...))"
     in_float64, objects = job.training.dtype == "float64", checkpoint.state["tracked"]["objects"]
 
     def tree(name: str) -> Any:
         return decode(ArraysBelow(checkpoint, tree_prefix(checkpoint, name)).read)
+
+    def read(array: str) -> torch.Tensor:
+        return torch.from_numpy(checkpoint.read(array))
 
     with generators_kept():
         try:
@@ -68,14 +77,18 @@ def load_task(job: Job, checkpoint: Checkpoint, given: Task | None, *, ema: bool
             raise ModelError(f"{error}" if job.task.kind else f"{error}; or {advice}") from None
         if job.task.kind and "task" in objects:  # the classes of its model
             task.load_state_dict(tree("task"))
-        module = seeded(job.run.seed, task.model)
+        module = seeded(job.run.seed, task.deferred_model if deferred and "layout" in objects["model"] else task.model)
     if in_float64:
         module.double()
 
     weights = {} if "layout" in objects["model"] else tree("model")["model"]
+    waiting = {name: p for name, p in module.named_parameters(remove_duplicate=False) if is_deferred(p)}
     for name, array in weight_arrays(checkpoint, ema=ema).items():
-        if name not in weights or array.startswith(EMA):
-            weights[name] = torch.from_numpy(checkpoint.read(array))
+        if name in waiting:
+            defer(waiting[name], partial(read, array))
+            weights[name] = torch.empty(checkpoint.arrays[array].shape, device="meta")
+        elif name not in weights or array.startswith(EMA):
+            weights[name] = read(array)
     try:
         module.load_state_dict(weights)
     except RuntimeError as error:

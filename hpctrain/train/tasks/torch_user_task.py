@@ -83,8 +83,7 @@ class UserTask:
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, run.world))
         if expected is None and job.run.forecast:
             expected = self._forecast(job, data, fits)
-        deferred = is_divided or (job.parallel.shard == "parameters" and hasattr(task, "deferred_model"))
-        deferred &= job.optimizer.name != "adagrad"  # it creates its state from the weights at once
+        deferred = is_divided or job.parallel.shard == "parameters"
         module = ranks.each(lambda: create_module(task, job, self._device, deferred=deferred, size_check=fits))
         if mesh.axes["tensor"] > 1:
             ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))

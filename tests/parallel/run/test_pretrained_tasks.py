@@ -12,12 +12,13 @@ import pytest
 import torch
 from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 
+import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, ModelError
 from hpctrain.parallel import torch_user_module
 from hpctrain.pretrained.hub import model_folder
-from hpctrain.pretrained.torch_weights import UnreadWeights
 from hpctrain.run_dir.continued_job import load_continued
+from hpctrain.tracing.torch_deferred_init import _DeferredValues
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 
@@ -197,7 +198,7 @@ def test_placements_are_checked_with_a_few_tokens(group, folder, monkeypatch):
 
 @pytest.mark.mpi(min_size=2)
 def test_sharded_weights_are_read_bucket_by_bucket(group, folder, monkeypatch):
-    read, held, give_memory = [], [], UnreadWeights.give_memory
+    read, held, give_memory = [], [], _DeferredValues.give_memory
 
     def counting(self, tensors):
         give_memory(self, tensors)
@@ -207,10 +208,23 @@ def test_sharded_weights_are_read_bucket_by_bucket(group, folder, monkeypatch):
     data = corpus(group, folder, "llama", [{"text": text} for text in TEXTS])
     settings = ("task.kind=causal_lm", *data, "training.max_steps=1", "training.precision=bf16_mixed")
     _, expected = train(folder, "whole", *settings)
-    monkeypatch.setattr(UnreadWeights, "give_memory", counting)
+    monkeypatch.setattr(_DeferredValues, "give_memory", counting)
     _, losses = train(folder, "sharded", *settings, "parallel.shard=parameters", "comm.bucket_bytes=50000")
-    assert held == [1] * 8
+    assert held == [1] * 8 * (group.rank == 0)
     assert losses == expected
+
+
+def test_experts_that_transformers_joins_are_sharded_and_exported_as_it_would(group, folder):
+    from safetensors.torch import load_file
+
+    settings = ("task.kind=causal_lm", *corpus(group, folder, "mixtral", [{"text": text} for text in TEXTS]))
+    settings += ("training.max_steps=2", "model.lora={r=2}")
+    _, expected = train(folder, "whole", *settings)
+    assert train(folder, "run", *settings, "parallel.shard=parameters")[1] == pytest.approx(expected, abs=1e-5, rel=0)
+    if group.rank == 0:
+        hpctrain.load_model(folder / "run").module.merge_and_unload().save_pretrained(folder / "expected")
+        found, wanted = (load_file(path / "model.safetensors") for path in (export(folder, "run"), folder / "expected"))
+        torch.testing.assert_close(found, wanted, atol=0, rtol=0)
 
 
 def test_an_optimizer_that_creates_its_state_at_once(group, folder):

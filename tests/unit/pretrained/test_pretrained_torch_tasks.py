@@ -24,7 +24,7 @@ CHAT = [{"role": ["user", "assistant"][number % 2], "content": f"w{number}"} for
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     folder = tmp_path_factory.mktemp("models")
-    return {kind: save_model(folder / kind, kind) for kind in ("gpt2", "llama", "bert", "vit")}
+    return {kind: save_model(folder / kind, kind) for kind in ("gpt2", "llama", "mixtral", "bert", "vit")}
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_samples_of_a_language_model(task_of, records, settings, expected):
     assert shown(task_of("llama", records, *settings)) == expected
 
 
-@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+@pytest.mark.parametrize("kind", ["gpt2", "llama", "mixtral"])
 def test_weights_are_read_on_request_and_give_the_loss_of_transformers(task_of, models, kind):
     from transformers import AutoModelForCausalLM
 

@@ -190,6 +190,7 @@ def test_a_copy_of_a_deferred_module_is_refused_by_name() -> None:
 
 def test_an_optimizer_that_has_made_state_without_memory_is_refused() -> None:
     model = deferred_init(nn.Linear, 200, 200)
-    with pytest.raises(ModelError, match="Adagrad initialises its state immediately"):
-        check_optimizer(torch.optim.Adagrad(model.parameters()))
+    with pytest.raises(ModelError, match="Eager initialises its state immediately"):
+        check_optimizer(type("Eager", (torch.optim.Adagrad,), {})(model.parameters()))
+    check_optimizer(torch.optim.Adagrad(model.parameters()))
     check_optimizer(torch.optim.Adam(model.parameters()))

@@ -100,6 +100,10 @@ class NodeWeights(OneModel):
         kept.append(_Seen(shared, here, views[-1]))
         return weights, wrap_like(like, here)
 
+    def loaded_part(self, weights: Any) -> slice:
+        """This rank's slice."""
+        return self._slices.owned(len(weights), weights.itemsize)
+
     def gather(self, value: T) -> list[T]:
         """The values of the ranks of the node."""
         return self._group.node_comm.gather_objects(value)

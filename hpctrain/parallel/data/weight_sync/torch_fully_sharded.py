@@ -7,6 +7,7 @@ Between uses a rank only stores its own part. Parameters are `ShardedTensor`s, w
 use of a weight gathers the buckets of its module, and drops all others but the newest one and those of enclosing
 modules. The bucket that came next the last time is gathered in the background. Nothing is kept beyond a backward pass
 or a step. A dropped bucket is freed with its last reference, so no tensor ever has freed memory.
+Frozen weights have buckets of their own, of which the newest stays too: layers with LoRA use both kinds in turn.
 
 All ranks must use their modules in the same order, and make every pass, even without samples. They compare which
 bucket they need in a collective of their group, so a rank that reads weights alone meets whatever the others call next.
@@ -73,6 +74,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._kept: Sequence[set[int]] = []  # these, and those of the modules around it
         self._whole: dict[int, GatheredBucket] = {}
         self._versions: dict[int, int] = {}  # of this rank's part of each, when its gather began
+        self._frozen: set[int] = set()  # buckets
+        self._newest: dict[bool, int] = {}  # the last bucket that was gathered, by whether it is frozen
         self._last = _START  # the last two buckets that were gathered, and whether the last one was in backward
         self._next: dict[tuple[int, int, bool], int] = {}  # which one has followed them
         self._coming: tuple[int, Gathering] | None = None
@@ -93,6 +96,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         """Makes the parameters `ShardedTensor`s."""
         self._places = [replace(place, parameter=_stand_in(place)) for place in places]
         self._weights = weights
+        self._frozen = {place.bucket for place in places if not place.parameter.requires_grad}
         self._own = [
             OwnedPart(part, self._shards.owned(len(whole), whole.itemsize).start)
             for part, whole in zip(own, weights, strict=True)
@@ -162,7 +166,8 @@ class TorchWeightsOnDemand(FullyShardedWeights):
 
     def _fetch(self, number: int, index: int) -> None:
         """Gather a bucket for the parameter `index`, and start to gather the one that has followed it the last time."""
-        kept = {*self._kept[index], self._last[1]}
+        kept = {*self._kept[index], *self._newest.values()}
+        self._newest[number in self._frozen] = number
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
         is_coming = self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
         self._next[self._last] = number

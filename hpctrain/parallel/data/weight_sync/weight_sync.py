@@ -21,7 +21,7 @@ class WeightsOnDemand(Protocol):
 
         Args:
             model: has the parameters.
-            places: the `ParameterPlace` of each trained parameter, all of them views of `weights`.
+            places: the `ParameterPlace` of each sharded parameter, all of them views of `weights`.
             weights: for each bucket, 1-D, whole.
             own: the part of each that this rank updates, 1-D in separate memory, possibly with more bits.
         """
@@ -71,6 +71,9 @@ class WeightSync(Protocol):
 
     def watch_changes(self, changed: Callable[[], None]) -> bool:
         """Let `before_step` call `changed` when it has copied changes from views. False if it cannot see them."""
+
+    def loaded_part(self, weights: Any) -> slice:
+        """The elements of a bucket that this rank loads from a checkpoint; ranks that share its memory divide it."""
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Set the buckets of the model. All ranks, once, before the first step.
@@ -161,6 +164,10 @@ class StatelessWeightSync:
     def watch_changes(self, changed: Callable[[], None]) -> bool:
         """False: the model uses the weights themselves."""
         return False
+
+    def loaded_part(self, weights: Any) -> slice:
+        """All of them."""
+        return slice(0, len(weights))
 
     def attach(self, buckets: Sequence[Bucket]) -> None:
         """Keeps them for the other methods."""

@@ -1,0 +1,69 @@
+"""Frozen weights with `shard="parameters"`, such as the base model of LoRA: buckets without gradients or optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import torch
+
+from hpctrain.layout.buckets import BucketParameter
+from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
+from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.trainable import Bucket
+from hpctrain.tracing.torch_deferred_init import is_deferred, materialize
+from hpctrain.tracing.torch_init_recorder import SMALL_BYTES
+
+
+class FrozenShards:
+    """Empty unless weights are gathered for each use.
+
+    Attributes:
+        whole: the frozen parameters that every rank keeps: small ones, and those of other classes or of integers.
+    """
+
+    def __init__(self, model: torch.nn.Module, plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]) -> None:
+        """The others have no memory afterwards, and must be passed to `WeightsOnDemand.watch`. All ranks."""
+        self._places: list[ParameterPlace] = []
+        self._buckets: list[Bucket] = []
+        self._parts: list[OwnedPart] = []
+        frozen = {p: name for name, p in model.named_parameters() if not p.requires_grad}
+        names = {p: name for p, name in frozen.items() if plan.weight_sync.passes_are_collective and _is_shardable(p)}
+        self.whole = [p for p in frozen if p not in names]
+        if waiting := [*filter(is_deferred, self.whole)]:
+            materialize(waiting)
+        if not names:
+            return
+        group, parameters = plan.axes["data"], [*names]
+        entries = [
+            BucketParameter(
+                name, p.numel(), kept_as[p].itemsize, f"{p.dtype} {kept_as[p]} {p.device} {plan.num_holders(name)}"
+            )
+            for p, name in names.items()
+        ]
+        orders = [() if name in plan.parts else channels_last_order(p) for p, name in names.items()]
+        orders = group.comm.gather_objects(None if group.rank else orders)[0] or []
+        for number, slots in enumerate(plan.cut_buckets(entries)):
+            places = [ParameterPlace(parameters[s.index], number, s.start, s.stop, orders[s.index]) for s in slots]
+            dtype = kept_as[places[0].parameter]
+            values = initial_bucket(places, plan.bucket_length(slots, dtype.itemsize), group)
+            owned = plan.partition.owned(len(values), dtype.itemsize)
+            self._parts.append(OwnedPart(values[owned].clone(), owned.start, is_apart=True))
+            weights = torch.empty_like(values, dtype=dtype)
+            for place in places:
+                place.parameter.data = place.view(weights)
+            weights.untyped_storage().resize_(0)
+            self._places += places
+            self._buckets.append(Bucket(weights, None, (), (), ()))
+
+    def after(
+        self, places: Sequence[ParameterPlace], buckets: Sequence[Bucket], parts: Sequence[OwnedPart]
+    ) -> tuple[list[ParameterPlace], list[Bucket], list[OwnedPart]]:
+        """These of the trained parameters, followed by those of the frozen ones."""
+        moved = (replace(place, bucket=len(buckets) + place.bucket) for place in self._places)
+        return [*places, *moved], [*buckets, *self._buckets], [*parts, *self._parts]
+
+
+def _is_shardable(parameter: torch.Tensor) -> bool:
+    is_plain = type(parameter) is torch.nn.Parameter and parameter.is_floating_point() and parameter.itemsize > 1
+    return is_plain and parameter.nbytes > SMALL_BYTES
