@@ -192,4 +192,4 @@ class Statistics:
         means = torch.split(torch.from_numpy(self._agreed), [its.numel() for its in self.buffers])
         for buffer, mean in zip(self.buffers, means, strict=True):
             mean.copy_(mean.to(buffer.dtype))  # rounded like the buffer, with which the next `notes` compare it
-            buffer.copy_(mean.view(buffer.shape))
+            buffer.data.copy_(mean.view(buffer.shape))  # the graph of the next pass may have saved it already
