@@ -5,21 +5,29 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TypeAlias, overload
 
 import numpy as np
 
 
 class LazyIndices(ABC):
-    """Indexed like a 1-D int64 array, by a slice or by an array of positions from 0; the result is an array."""
+    """Indexed like a 1-D int64 array, by a slice, or by positions from 0."""
 
     @abstractmethod
     def __len__(self) -> int: ...
 
-    def __getitem__(self, positions: slice | np.ndarray) -> np.ndarray:
+    @overload
+    def __getitem__(self, positions: int) -> int: ...
+
+    @overload
+    def __getitem__(self, positions: slice | np.ndarray) -> np.ndarray: ...
+
+    def __getitem__(self, positions: int | slice | np.ndarray) -> int | np.ndarray:
         if isinstance(positions, slice):
             positions = np.arange(*positions.indices(len(self)), dtype=np.int64)
-        return self._at(positions)
+        if isinstance(positions, np.ndarray):
+            return self._at(positions)
+        return int(self._at(np.array([range(len(self))[positions]]))[0])
 
     @abstractmethod
     def _at(self, positions: np.ndarray) -> np.ndarray: ...

@@ -116,7 +116,8 @@ def _content_hashes(files: Sequence[Path], ranks: RankGroup) -> list[tuple[int, 
             file.seek(start)
             return number, start, hashlib.sha256(file.read(_HASHED_BYTES)).hexdigest()
 
-    found = ranks.collect(lambda: [hashed(*piece) for piece in islice(pieces(), ranks.rank, None, ranks.size)])
+    own = ranks.once(lambda: [*pieces()])[ranks.rank :: ranks.size]
+    found = ranks.collect(lambda: [hashed(*piece) for piece in own])
     return sorted(piece for of_rank in found for piece in of_rank)
 
 

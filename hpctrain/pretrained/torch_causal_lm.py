@@ -10,7 +10,11 @@ import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
+from hpctrain.data.order import Indices
+from hpctrain.data.partition import by_range
+from hpctrain.data.rows import Rows, RowsExcept, chunks_of
 from hpctrain.errors import ModelError
+from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.chat import Spans, render_chat, role_of
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
@@ -28,22 +32,40 @@ class TokenRows:
         num_dropped: samples that are left out, because they have no token to predict.
     """
 
-    def __init__(self, corpus: Corpus, max_tokens: int, *, packed: bool) -> None:
+    def __init__(self, corpus: Corpus, max_tokens: int, ranks: RankGroup, *, packed: bool) -> None:
+        """All ranks, each of which checks a part of the corpus."""
+        self._corpus, self._max_tokens, self._is_packed = corpus, max_tokens, packed
         tokens, ends, _ = corpus.arrays
-        starts = np.arange(0, len(tokens), max_tokens) if packed else np.concatenate([[0], ends[:-1]])
-        stops = np.minimum(starts + max_tokens, len(tokens) if packed else ends)
-        is_useful = stops - starts > 1
-        # Most samples end with a token to predict, which spares a pass over the corpus.
-        for row in np.flatnonzero(is_useful)[tokens[stops[is_useful] - 1] < 0]:
-            is_useful[row] = tokens[starts[row] + 1 : stops[row]].max() >= 0
-        self._corpus, self._starts, self._stops = corpus, starts[is_useful], stops[is_useful]
-        self.num_cut, self.num_dropped = 0 if packed else int((stops < ends).sum()), int((~is_useful).sum())
+        length = -(-len(tokens) // max_tokens) if packed else len(ends)
+        found = ranks.collect(lambda: self._check(by_range(length, ranks.size, ranks.rank)))
+        self._kept = RowsExcept(length, np.concatenate([dropped for dropped, _ in found]))
+        self.num_cut, self.num_dropped = sum(num_cut for _, num_cut in found), length - len(self._kept)
 
     def __len__(self) -> int:
-        return len(self._starts)
+        return len(self._kept)
 
     def __getitem__(self, index: int) -> torch.Tensor:
-        return torch.from_numpy(np.array(self._corpus.arrays[0][self._starts[index] : self._stops[index]], np.int64))
+        (start,), (stop,) = self._spans(np.array([self._kept[index]]))
+        return torch.from_numpy(np.array(self._corpus.arrays[0][start:stop], np.int64))
+
+    def _spans(self, rows: Indices) -> tuple[Indices, Indices]:
+        tokens, ends, _ = self._corpus.arrays
+        starts = rows * self._max_tokens if self._is_packed else np.where(rows > 0, ends[rows - 1], 0)
+        return starts, np.minimum(starts + self._max_tokens, len(tokens) if self._is_packed else ends[rows])
+
+    def _check(self, own: Rows) -> tuple[Indices, int]:
+        """Those of some rows that have no token to predict, and the number of those that are cut."""
+        tokens, ends, _ = self._corpus.arrays
+        dropped, num_cut = [np.empty(0, np.int64)], 0
+        for rows in chunks_of(own):
+            starts, stops = self._spans(rows)
+            is_useful = stops - starts > 1
+            # Most samples end with a token to predict, which spares a pass over the corpus.
+            for row in np.flatnonzero(is_useful)[tokens[stops[is_useful] - 1] < 0]:
+                is_useful[row] = tokens[starts[row] + 1 : stops[row]].max() >= 0
+            dropped.append(rows[~is_useful])
+            num_cut += 0 if self._is_packed else int((stops < ends[rows]).sum())
+        return np.concatenate(dropped), num_cut
 
 
 class CausalLM(TextTask):
@@ -71,7 +93,7 @@ class CausalLM(TextTask):
         packed = data.source in ("text", "stdlib") if data.packing == "auto" else data.packing
         is_plain = data.source in ("text", "stdlib")
         corpora = self._corpora(self.preprocessor.chat_template, by_line=not (is_plain and packed))
-        train, test = (TokenRows(corpus, self.max_tokens, packed=packed) for corpus in corpora)
+        train, test = (TokenRows(corpus, self.max_tokens, self._ranks, packed=packed) for corpus in corpora)
         self.fingerprint["values of data.packing"] = int(packed)
         self.report.append(
             f"{len(corpora[0].arrays[0]):,} tokens, {'packed into' if packed else 'in padded'} samples of at most "

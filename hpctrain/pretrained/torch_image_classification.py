@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from math import exp, log, sqrt
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.data.sources.catalog import PackedList
 from hpctrain.errors import DataError
 from hpctrain.pretrained.torch_task import Classifier
 
@@ -22,9 +23,7 @@ _AREAS, _ASPECT = (0.25, 1.0), 4 / 3  # of a random crop
 class LabelledImages:
     """Pairs of the model's input and a class."""
 
-    def __init__(
-        self, files: Sequence[tuple[str, str]], numbers: Mapping[str, int], processor: Any, augment: str
-    ) -> None:
+    def __init__(self, files: PackedList, numbers: Mapping[str, int], processor: Any, augment: str) -> None:
         """`files`: each with its label. `augment`: the setting."""
         from PIL import Image
 
@@ -66,9 +65,9 @@ class ImageClassification(Classifier):
             beside = next((str(path) for name in _TESTS if (path := Path(data.path) / name).is_dir()), "")
             paths = {"path": str(Path(data.path) / _TRAIN), "test_path": data.test_path or beside}
             data = self._data = data.model_copy(update=paths)
-        train, checksum = ranks.collect(lambda: ([], 0) if ranks.rank else _listed(data.path))[0]
-        test = ranks.collect(lambda: [] if ranks.rank else _listed(data.test_path)[0])[0] if data.test_path else train
-        numbers = self._number_classes(*([*{label for _, label in files}] for files in (train, test)))
+        train, labels, checksum = ranks.once(lambda: _listed(data.path))
+        test, test_labels, _ = ranks.once(lambda: _listed(data.test_path)) if data.test_path else (train, labels, 0)
+        numbers = self._number_classes(labels, test_labels)
         self.fingerprint["names or sizes of the images"] = checksum
         processor = self.preprocessor
         return self._split(
@@ -94,8 +93,8 @@ def read_image(path: str) -> Any:
     return image.convert("RGB")
 
 
-def _listed(path: str) -> tuple[list[tuple[str, str]], int]:
-    """The images with their labels, and a checksum of their names and sizes."""
+def _listed(path: str) -> tuple[PackedList, list[str], int]:
+    """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
     from PIL import Image
 
     endings = {ending for ending, kind in Image.registered_extensions().items() if kind in Image.OPEN}
@@ -114,7 +113,7 @@ def _listed(path: str) -> tuple[list[tuple[str, str]], int]:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
     if not files:
         raise DataError(f"{path} has no images in folders: it needs one for each class, as in {path}/cat/1.jpg")
-    return files, checksum
+    return PackedList(files), sorted({label for _, label in files}), checksum
 
 
 def _random_box(width: int, height: int) -> tuple[float, float, float, float]:

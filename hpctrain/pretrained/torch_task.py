@@ -13,6 +13,7 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset
 
+from hpctrain.data.order import hold_out, is_sorted, num_held_out
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
@@ -167,14 +168,16 @@ class PretrainedTask(Task):
             raise DataError(f"{path} has no samples{''.join(f'; {line}' for line in self.report)}")
         if self._data.test_path:
             return train, test
-        fraction = self._data.test_fraction
-        num_test = min(max(round(fraction * len(train)), int(fraction > 0)), len(train) - 1)
-        if not num_test:
+        fraction, seed = self._data.test_fraction, self._data.split_seed
+        if not (num_test := num_held_out(len(train), fraction)):
             return train, None
-        order: Any = np.random.default_rng(self._data.split_seed).permutation(len(train))
-        order[:num_test].sort()
-        order[num_test:].sort()
-        return Subset(train, order[num_test:]), Subset(test, order[:num_test])
+        rows: tuple[Any, Any]
+        if is_sorted(len(train), self._data.order):
+            order = np.random.default_rng(seed).permutation(len(train))
+            rows = np.sort(order[num_test:]), np.sort(order[:num_test])
+        else:
+            rows = hold_out(len(train), fraction, seed)
+        return Subset(train, rows[0]), Subset(test, rows[1])
 
 
 class Classifier(PretrainedTask):

@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
+from hpctrain.data.partition import by_range
+from hpctrain.data.rows import chunks_of
 from hpctrain.errors import DataError, ModelError
 from hpctrain.pretrained.records import CorpusRecord
 from hpctrain.pretrained.token_cache import Corpus
@@ -50,7 +52,10 @@ class TextClassification(TextTask, Classifier):
         """All ranks."""
         train, test = self._corpora(self.max_tokens)
         numbers = self._number_classes(train.classes, test.classes)
-        if num_full := int((np.diff(train.arrays[1], prepend=0) == self.max_tokens).sum()):
+        ends, ranks = train.arrays[1], self._ranks
+        own = chunks_of(by_range(len(ends), ranks.size, ranks.rank))
+        are_full = (ends[rows] - np.where(rows > 0, ends[rows - 1], 0) == self.max_tokens for rows in own)
+        if num_full := sum(ranks.gather(sum(int(is_full.sum()) for is_full in are_full))):
             self.report.append(f"{num_full:,} texts reach data.max_tokens={self.max_tokens}, where they are cut")
         return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers))
 

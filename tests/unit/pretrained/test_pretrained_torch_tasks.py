@@ -222,3 +222,10 @@ def test_a_whole_number_with_a_point_is_the_same_class(task_of, tmp_path):
 
 def test_no_kernels_are_taken_from_the_hub(task_of):
     assert not task_of("llama", [{"text": "w1"}]).model().use_kernels
+
+
+def test_a_large_corpus_is_split_without_a_list_of_its_samples(task_of, monkeypatch):
+    monkeypatch.setattr("hpctrain.data.order.MOST_SORTED", 4)
+    train, test = task_of("llama", [{"text": f"w{n}"} for n in range(10)], "data.test_fraction=0.3").datasets()
+    assert (len(train), len(test), isinstance(train.indices, np.ndarray)) == (7, 3, False)
+    assert sorted(VOCABULARY[row[1]] for row in (*train, *test)) == [f"w{n}" for n in range(10)]
