@@ -151,11 +151,12 @@ def distribute(
 def _distribute_again(model: Any, optimizer: Any, options: Mapping[str, Any]) -> None:
     old = synchronizer_of(model, "distribute()")
     num_steps, has_filler, num_fillers = old.num_steps, old.has_filler, old.num_fillers_left_out
+    privacy = old.privacy
     del old  # with its buckets
     close(model)
     distribute(model, optimizer, **options)
     new = synchronizer_of(model, "distribute()")
-    new.num_steps, new.num_fillers_left_out = num_steps, num_fillers
+    new.num_steps, new.num_fillers_left_out, new.privacy = num_steps, num_fillers, privacy
     new.note_filler(is_filler=has_filler)
 
 

@@ -34,7 +34,7 @@ class StepPasses:
 
         `divisor`: of the summed loss of the global batch; 0: its number of samples.
         """
-        self._plan, self._names = plan, model.metrics
+        self._plan, self._model, self._names = plan, model, model.metrics
         if num_micro_batches is None:
             num_micro_batches = plan.accumulation.num_micro_batches
         self.micro_batches = batch.split(num_micro_batches)
@@ -46,10 +46,19 @@ class StepPasses:
 
     def compute_gradients(self, synchronizer: Synchronizer, timed: Timed = iter) -> None:
         """Compute the metrics, and add the gradients of the mean loss of the global batch to those of the model."""
+        if synchronizer.privacy:
+            loss = synchronizer.privacy.backward(self.micro_batches, self._summed_loss)
+            self._executor.metrics[0] = [loss, *[nan] * (len(self._names) - 1)]
+            return
         on_device = self._plan.messages.on_device
         self._executor.run(timed(on_device.training if on_device else self._plan.schedule), synchronizer.reduce)
         num_empty = sum(not len(batch) for batch in self.micro_batches)
         synchronizer.skip_passes(0 if self._plan.passes_are_collective else num_empty)
+
+    def _summed_loss(self, batch: Batch) -> Any:
+        forward_pass: Any = self._model.forward(batch, 0, None)
+        self._model.loss(forward_pass)
+        return forward_pass.result
 
     def evaluate(self) -> None:
         """Compute only the metrics."""

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_unfreezing import Unfreezing
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
+    from hpctrain.privacy.torch_dp_sgd import DpSgd
 
 
 class Synchronizer:
@@ -74,6 +75,7 @@ class Synchronizer:
         settings: from which the plan was built; None for a plan of the user.
         has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
         unfreezing: of such a module with frozen parameters.
+        privacy: makes the passes of a step instead of the schedule, in a differentially private run.
         serves_loop: whether a user's code has the model; see `serve_loop`.
         state: what can be done with the model between steps.
     """
@@ -104,6 +106,7 @@ class Synchronizer:
         self.parts = by_every_name(model, plan.parts)
         self.loop_state: LoopState | None = None
         self.unfreezing: Unfreezing | None = None
+        self.privacy: DpSgd | None = None
         self.num_steps = 0
         self.measures_norm = False
         self._norm: Number = math.nan

@@ -61,7 +61,7 @@ class RunLoader:
                     if batch is None:
                         break
                     current.advance(batch)
-                    if is_alone and not batch.num_samples:
+                    if is_alone and not batch.num_samples and not getattr(self.source, "is_poisson", False):
                         continue  # such a loop adds up its own sums, in which a filler would count
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
                     self.global_size = batch.global_size

@@ -74,6 +74,8 @@ from hpctrain.whole_file import write_json, write_whole
 if TYPE_CHECKING:
     import torch
 
+    from hpctrain.privacy.budget import PrivacyBudget
+
 log = logging.getLogger("hpctrain")
 
 
@@ -97,6 +99,7 @@ class Run:
     Attributes:
         world: all ranks.
         num_steps: made so far, with those of earlier starts.
+        privacy: with DP-SGD; its `epsilon` is what is spent so far.
         final: the figures of the summary, by name.
         summary: the content of summary.json, from the end on.
     """
@@ -133,6 +136,7 @@ class Run:
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.supervised: SupervisedRun | None = None
+        self.privacy: PrivacyBudget | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0
         self.final: dict[str, float] = {}
@@ -212,6 +216,8 @@ class Run:
                 log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
                 self._notes += notes_on_access(self.settings.run, run_dir.path)
             self.tracked = TrackedState(self.world, checkpoint, self.note)
+            if self.settings.privacy.is_on or (checkpoint and "privacy" in checkpoint.state):
+                self._open_budget()
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
                 self.supervised = SupervisedRun(files, self.settings, run_dir, state, self.world.rank)
@@ -223,6 +229,14 @@ class Run:
             self._close(error)
             raise
         return self
+
+    def _open_budget(self) -> None:
+        from hpctrain.privacy.budget import PrivacyBudget
+        from hpctrain.privacy.ledger import LedgerFiles
+
+        files, ranks = LedgerFiles(*self.run_dir.privacy, self.run_dir.key), self.session.world.ranks
+        state, continues = self.checkpoint.state if self.checkpoint else None, self.settings.run.resume != "no"
+        self.privacy = PrivacyBudget(self.settings.privacy, files, state, ranks, self.note, continues=continues)
 
     def _join_as_script(self) -> None:
         world = joined_world()
@@ -249,6 +263,11 @@ class Run:
             self.best = BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm)
             self.best.load(self.num_steps)
         self._loop = ScriptLoop(self)
+        if self.privacy:
+            from hpctrain.run.torch_private_loop import PrivateLoop
+
+            self._loop.private = PrivateLoop(self._loop, self.privacy)
+            self.at_end(self._loop.private.close)
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
         self.describe(script_record(self.settings.tables(), sys.argv))
@@ -339,6 +358,8 @@ class Run:
                 f"the loader has {source.description} here, and {lengths.pop()} on another rank: give all ranks the "
                 "whole data set, and the size of the global batch"
             )
+        if loop.private:
+            source = loop.private.source(source, dataset)
         if all(source.description != known.description for known, _, _ in loop.sources):
             loop.sources.append((source, dataset, batch_size))
         loop.add_source(source)
@@ -363,6 +384,8 @@ class Run:
         mean, divisor = global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
         if weights is not None:
             self._divisors = self._divisors + divisor
+        if self._loop and self._loop.private and mean.requires_grad:
+            return self._loop.private.mean(mean, values, has_weights=weights is not None)
         return mean
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
@@ -447,6 +470,10 @@ class Run:
     def startup(self) -> Startup:
         """The time to the first step."""
         return self.session.world.startup
+
+    def at_end(self, clean_up: Callable[[], None]) -> None:
+        """Call this when the `with` block ends."""
+        self._until_the_end.callback(clean_up)
 
     def compute_with(self, engine: str) -> None:
         """If this library computes on a GPU, make that the current one, and report its times and memory."""
@@ -542,6 +569,7 @@ class Run:
                 yield from source
 
         state = {**state, **self.supervised.state()} if self.supervised else state
+        state = {**state, "privacy": self.privacy.state()} if self.privacy else state
         return {**state, "tracked": entry} if entry["objects"] else state, snapshots()
 
     def note_stop(self) -> None:
@@ -571,6 +599,7 @@ class Run:
             "data": info.data,
             "gradient_sync": info.strategy,
             "final": self.final,
+            **({"privacy": self.privacy.summary()} if self.privacy else {}),
             **({"best": self.best.summary()} if self.best else {}),
             **self.statistics.totals(group),
             **({"peak_gpu_bytes": gpu_peaks} if any(gpu_peaks) else {}),

@@ -28,6 +28,7 @@ from hpctrain.run.summary import facts_of_world, summary_of_model
 
 if TYPE_CHECKING:
     from hpctrain.run.run import Run
+    from hpctrain.run.torch_private_loop import PrivateLoop
 
 MOST_VALUES = 60
 """In one call of `run.step`."""
@@ -50,6 +51,7 @@ class ScriptLoop:
         self.is_over = self.is_filler_handled = False
         self._is_at_limit = self._is_stopping = self._is_due = self._has_stepped = self._has_warned = False
         self._is_saved = not run.saver.is_from_snapshot  # whether the newest checkpoint has all steps and epochs
+        self.private: PrivateLoop | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
         self._served: list[LoaderPass] = []  # those of the batches that the loop works on
@@ -100,14 +102,18 @@ class ScriptLoop:
 
     # Models
 
-    def _synchronizers(self) -> list[Synchronizer]:
+    def synchronizers(self) -> list[Synchronizer]:
         """Of the tracked models, or else of all that were distributed in the run."""
         tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
         return tracked or [one for _, one in distributed_models() if one not in self._steps_before]
 
+    def trained(self) -> list[Synchronizer]:
+        """Of the models that have made a step in the run."""
+        return [one for _, one in distributed_models() if one.num_steps > self._steps_before.get(one, 0)]
+
     def replica(self) -> Replica:
         """For the next pass of a loader. Raises ModelError if the models of the run do not divide batches alike."""
-        self._replica = self._replica_of(self._synchronizers())
+        self._replica = self._replica_of(self.synchronizers())
         return self._replica
 
     def _replica_of(self, synchronizers: Sequence[Synchronizer]) -> Replica:
@@ -125,15 +131,15 @@ class ScriptLoop:
     @property
     def num_copies(self) -> int:
         """The number of ranks that compute the same samples."""
-        axes = next((synchronizer.plan.axes for synchronizer in self._synchronizers()), None)
+        axes = next((synchronizer.plan.axes for synchronizer in self.synchronizers()), None)
         return axes["pipeline"].size * axes["tensor"].size * axes["domain"].size if axes else 1
 
     def after_track(self) -> None:
         """Loading the states may have drawn random numbers."""
         if not self._has_stepped:
             self.run.tracked.restore_generators()
-            self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self._synchronizers()))
-            for synchronizer in self._synchronizers()[:1]:
+            self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self.synchronizers()))
+            for synchronizer in self.synchronizers()[:1]:
                 self.run.find_device_path(synchronizer)
         self.run.timer.restart()
 
@@ -242,7 +248,7 @@ class ScriptLoop:
 
     def _set_filler(self, *, is_filler: bool) -> int:
         """Returns a number that changes if `forward_backward` has left out a filler."""
-        return sum(synchronizer.note_filler(is_filler=is_filler) for synchronizer in self._synchronizers())
+        return sum(synchronizer.note_filler(is_filler=is_filler) for synchronizer in self.synchronizers())
 
     def takes_filler(self, values: Any, loader_is_filler: bool | None) -> bool:
         """Whether these values of the current batch are those of a filler. Raises ModelError if that is not clear."""
@@ -276,6 +282,9 @@ class ScriptLoop:
         self._is_used, self._is_saved = True, False
         passes = position.open_passes
         _, samples, own = map(sum, zip([0, 0, 0], *(one.since_step for one in passes), strict=True))
+        if self.private:
+            values, samples = self.private.step(values)
+            own = 1
         if is_first := not self._has_stepped:
             self._first_step(passes)
         for one in passes:
@@ -308,7 +317,7 @@ class ScriptLoop:
     def _first_step(self, passes: list[LoaderPass]) -> None:
         self._has_stepped = True
         tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
-        trained = [one for _, one in distributed_models() if one.num_steps > self._steps_before.get(one, 0)]
+        trained = self.trained()
         if passes and trained and self._replica_of(trained) != self._replica:
             raise ModelError(
                 "the loader has divided the batch without knowing the mesh of the model: call distribute() and "
@@ -367,6 +376,7 @@ class ScriptLoop:
             seconds=seconds,
             bytes_sent=run.world.traffic.bytes_sent,
             more=means,
+            epsilon=run.privacy.epsilon if run.privacy else None,
         )
 
     # Checkpoints and the end
@@ -377,7 +387,7 @@ class ScriptLoop:
             self._logged = values[best.metric.name], self._num_updates(), self._has_stepped
 
     def _num_updates(self) -> int:
-        return sum(synchronizer.num_steps for synchronizer in self._synchronizers())
+        return sum(synchronizer.num_steps for synchronizer in self.synchronizers())
 
     def _keep_best(self, *, can_save: bool = False) -> None:
         """Save if rank 0 has logged the best value so far. Raises ModelError if the weights have changed since."""
@@ -413,7 +423,9 @@ class ScriptLoop:
         self._is_saved, self._is_due = True, False
 
     def _state(self) -> dict[str, Any]:
-        strategy = next((one.strategy for one in self._synchronizers()), "")
+        if self.private:
+            self.private.restore_generators()
+        strategy = next((one.strategy for one in self.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
     def _exit_preempted(self) -> NoReturn:
@@ -433,14 +445,14 @@ class ScriptLoop:
     def _end(self, status: str) -> None:
         run = self.run
         run.begin(self.info())
-        synchronizer = next(iter(self._synchronizers()), None)
+        synchronizer = next(iter(self.synchronizers()), None)
         per_epoch = self._steps_per_epoch
         epochs = run.num_steps / per_epoch if per_epoch else self.position.epoch
         run.end(status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})})
 
     def info(self) -> RunInfo:
         """What is known so far; totals that are not known are 0."""
-        run, synchronizer = self.run, next(iter(self._synchronizers()), None)
+        run, synchronizer = self.run, next(iter(self.synchronizers()), None)
         described = {one.source for one in self.position.open_passes[:1]}
         found = [entry for entry in self.sources if entry[0].description in described] or self.sources
         source, dataset, batch_size = found[0] if found else (None, None, 0)

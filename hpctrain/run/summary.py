@@ -81,7 +81,7 @@ def as_it_ended(run_dir: RunDir, summary: dict[str, Any], note: Callable[[str], 
     before = {name: value for name, value in earlier_summary(run_dir).items() if name not in ("error", STARTS)}
     if before.get("status") in ("completed", "preempted") and before.get("steps") == summary["steps"]:
         note("this run made no steps: the times in the summary are those of the previous run")
-        of_now = ("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema")
+        of_now = ("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy")
         kept = {name: value for name, value in before.items() if name in summary or name not in of_now}
         return {**kept, **{name: summary[name] for name in of_now if name in summary}}
     return summary

@@ -10,6 +10,7 @@
       summary.json      status and results
       restarts.json     the failures that a supervisor has recovered from
       backup.json       the folder of this run in the store of checkpoint.backup
+      privacy.key, privacy.steps   the secret and the ledger of DP-SGD; see `privacy/ledger.py`
       steps.npz         seconds of the last steps of every rank, by section
       curves.png        loss and accuracy
       pipeline.png      which stage of a pipeline computed what at which time
@@ -131,6 +132,11 @@ class RunDir:
     def environment(self) -> Path:
         """Versions, MPI, nodes, GPUs, git."""
         return self.path / "environment.json"
+
+    @property
+    def privacy(self) -> tuple[Path, Path]:
+        """The secret of a differentially private run, and the journal of its steps."""
+        return self.path / "privacy.key", self.path / "privacy.steps"
 
     @property
     def preparation(self) -> Path:

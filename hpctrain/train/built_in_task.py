@@ -92,7 +92,7 @@ class BuiltInTask:
 
             ranks.each(lambda: compile_in_place([*stage.chunks.values()]))
         engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
-        ranks.each(lambda: engine.prepare_backward(plan.num_passes, plan.splits_backward))
+        ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 
         # The loaders of this rank's samples.
         data, is_remote = data.part(stage.domain), is_url(job.data.path) or is_url(job.data.test_path)
@@ -125,7 +125,7 @@ class BuiltInTask:
         )
 
     def _with_memory_format(self, stage: Stage, job: Job, data: OpenedData, mesh: Mesh) -> Stage:
-        if job.model.engine == "torch" and self._run.device.type == "cpu":
+        if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:
             import torch
 
             from hpctrain.train.engines.torch_channels_last import TRIAL_SAMPLES, choose_memory_format

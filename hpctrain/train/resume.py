@@ -82,7 +82,7 @@ def resume(
     if changed == "refuse" and _is_of_first_release(checkpoint):
         check_class_order(trainer.data.preparation)
     elif changed == "refuse":
-        _check_data(checkpoint.state["data"], trainer.data.fingerprint)
+        check_data(checkpoint.state["data"], trainer.data.fingerprint)
     notes = trainer.model_state.load(checkpoint, checkpoint.state) if trainer.model_state else ()
     trainer.run.tracked.end_restoring()
     if (average := trainer.average) and checkpoint.names(EMA):
@@ -127,7 +127,7 @@ def _check_position(state: Mapping[str, Any], here: Mapping[str, Any]) -> None:
         )
 
 
-def _check_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
+def check_data(before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
     """Raise DataError if the fingerprint of the data differs from that of the run so far."""
     if found := differences(before, now):
         raise DataError(

@@ -70,13 +70,17 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
         notes += resume(trainer, checkpoint, changed=job.data.changed, is_newest=job.run.resume == "auto")
     elif job.training.initial_weights:
         notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module),)
+    if run.privacy:
+        from hpctrain.train.torch_private_job import make_private
+
+        make_private(trainer, run.privacy, changed=job.data.changed)
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
     if run.world.rank == 0 and trainer.data.preparation:
         write_arrays(run.run_dir.preparation, trainer.data.preparation, run.run_dir.key)
     run.describe(record_content(job, asked))
-    info = run_info(trainer, (*staged.notes, *trainer.notes, *trainer.data.report, *notes))
+    info = run_info(trainer, (*staged.notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
     run.begin(info if task is None else replace(info, how_to_continue=how_to_continue(job.run, run.dir)))
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()

@@ -39,6 +39,8 @@ def train_step(
     with timer.section("compute"):
         put_buffers_back = engine.keep_buffers()
         engine.zero_grad()
+        if synchronizer.privacy:
+            synchronizer.privacy.begin_batch(len(batch))
         step = StepPasses(engine, plan, batch)
         with engine.computing(step.micro_batches, trains=True):
             step.compute_gradients(synchronizer, timer.passes.timed)
@@ -46,7 +48,8 @@ def train_step(
         gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
         # The only wait for a GPU. It comes before the update, which cannot be undone, and which then hides the reports.
         gradient, *norms = step.read(gradient, *([] if norm is None else [norm]))
-    agreed = agree(plan, step.sums(), votes, gradient)
+    sums = MetricSums.zero(engine.metrics) if synchronizer.privacy else step.sums()  # they would reveal samples
+    agreed = agree(plan, sums, votes, gradient)
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):

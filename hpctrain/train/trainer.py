@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from math import isfinite
+from math import isfinite, nan
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -125,7 +125,7 @@ class Trainer:
         if self.training.early_stopping or self.schedule.name == "plateau" or run.settings.checkpoint.keep_best:
             means = self._means(MetricSums.zero(self.engine.metrics))
             has_test = self.test_loader(self.plan.axes["data"]) is not None
-            names = [*_named("test", means if has_test else {}), *_named("train", means)]
+            names = [*_named("test", means if has_test else {}), *_named("train", {} if run.privacy else means)]
         if run.settings.checkpoint.keep_best:
             self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms)
         return Plateaus(self.training, self.schedule, names, terms)
@@ -153,7 +153,7 @@ class Trainer:
             self.best.load(step)
         if is_newest and not self.run.saver.is_from_snapshot:
             self.run.saver.saved_step = step
-        if epoch.keys() == {*self.engine.metrics, "samples"}:  # otherwise it is of an older version
+        if epoch.keys() == {*self.engine.metrics, "samples"} and not self.run.privacy:  # older versions have others
             sums = {name: float(epoch[name]) for name in self.engine.metrics}
             self._epoch_sums = MetricSums(sums, int(epoch["samples"]))
             self.final.update(_named("train", self._means(self._epoch_sums)))
@@ -305,7 +305,7 @@ class Trainer:
             stop=bool(run.stop_request) or run.wants_end or self._unread is not None,
             save=run.saver.votes(run.wants_checkpoint),
         )
-        if class_weights := getattr(self.engine, "class_weights", None):
+        if (class_weights := getattr(self.engine, "class_weights", None)) and not run.privacy:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if self.plan.execution_mode.together else None)
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
@@ -383,21 +383,26 @@ class Trainer:
     ) -> StepRecord:
         # All stages of a pipeline compute the same samples, and so do ranks that divide layers or images.
         is_first = not any(self.plan.axes[axis].rank for axis in ("pipeline", "tensor", "domain"))
-        self.run.statistics.add(seconds, len(batch) if is_first else 0)
+        privacy, own = self.run.privacy, len(batch) if is_first else 0
+        if privacy:  # the real size of a batch is secret
+            own = 0 if self.plan.world.rank else privacy.batch_size
+        self.run.statistics.add(seconds, own)
         if self.balance:
             self.balance.add(seconds, len(batch))
-        self.final.update(_named("train", self._means(self._epoch_sums)))
-        means = self._means(sums)
+        self.final.update({} if privacy else _named("train", self._means(self._epoch_sums)))
+        means = {"loss": nan} if privacy else self._means(sums)
         return StepRecord(
             step=self.step,
             epoch=batch.epoch,
             loss=means.pop("loss"),
             accuracy=means.pop("accuracy", None),
             learning_rate=rate,
-            samples=sums.samples,
+            samples=privacy.batch_size if privacy else sums.samples,
             seconds=seconds,
             bytes_sent=self.plan.world.traffic.bytes_sent,
             more={**means, **more},
+            has_loss=not privacy,
+            epsilon=privacy.epsilon if privacy else None,
         )
 
     def _means(self, sums: MetricSums) -> dict[str, float]:

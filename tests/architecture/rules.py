@@ -41,6 +41,7 @@ MAY_IMPORT = {
     "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
     "backup": {"job", "data", "checkpoint", "run_dir", "launch"},
+    "privacy": {"layout", "arrays", "job", "comm", "collectives", "nn", "data", "encryption"},
     "doctor": {"arrays", "comm", "collectives", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
     "parallel": {

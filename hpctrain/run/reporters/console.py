@@ -147,6 +147,9 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
     if best := summary.get("best"):
         ((label, text),) = metric_rows({best["metric"]: best["value"]}, 2)
         yield "best", f"{label} {text} after step {best['step']:,}, in {best['checkpoint']}"
+    if privacy := summary.get("privacy"):
+        spent = f"epsilon {privacy['epsilon']:.4g} at delta {privacy['delta']:g}"
+        yield "privacy", f"none, with a test key; else {spent}" if privacy.get("has_test_key") else spent
     if summary.get("samples_per_second"):
         yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s"
     step = summary.get("step_seconds", {})

@@ -69,6 +69,7 @@ class MetricLines(Reporter):
                 "epoch": record.epoch,
                 "loss": record.loss if record.has_loss else None,
                 "accuracy": record.accuracy,
+                **({} if record.epsilon is None else {"epsilon": record.epsilon}),
                 **record.more,
                 "learning_rate": None if isnan(record.learning_rate) else record.learning_rate,
                 "samples_per_second": since.samples_per_second() if since.samples else None,

@@ -78,6 +78,7 @@ class RecentSteps:
         if accuracy is not None:
             parts.append(f"accuracy {metric_text('accuracy', accuracy, 1):>5}")
         parts += [f"{name} {metric_text(name, mean, 1)}" for name, mean in further_means(newest).items()]
+        parts += [f"epsilon {record.epsilon:.3f}" for record in newest[-1:] if record.epsilon is not None]
         if totals.samples or not totals.seconds:
             parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
         else:

@@ -55,6 +55,7 @@ class StepRecord:
     bytes_sent: int = 0  # by the same rank, since the start of the run
     more: Mapping[str, float] = field(default_factory=dict)  # means of other metrics over the global batch, by name
     has_loss: bool = True  # a script need not report one; `loss` is then NaN
+    epsilon: float | None = None  # the privacy budget that is spent
 
     @property
     def metrics(self) -> dict[str, float]:

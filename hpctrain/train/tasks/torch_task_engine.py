@@ -105,7 +105,7 @@ class TaskEngine(LoopChunks):
     def _factors_of(self, parts: Sequence[Batch], global_size: int) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
         plan, num_terms = self._synchronizer.plan, len(self._terms.terms)
-        if not self._terms.has_weights:
+        if not self._terms.has_weights or self._synchronizer.privacy:  # a sample must not scale the others
             return [1.0] * num_terms
         rows = ([len(part), *self._terms.weights(part.targets, len(part))[:num_terms]] for part in parts)
         sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]

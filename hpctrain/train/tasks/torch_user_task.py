@@ -149,7 +149,7 @@ class UserTask:
     def _choose_memory_format(self, module: Any, optimizer: Any, example: Any, job: Job, mesh: Mesh) -> None:
         """Only if all code that gets the model can be tried: `view(-1)` and safetensors refuse channels_last."""
         task = self._task
-        if self._returns_model or overrides(task, "step") or overrides(task, "callbacks"):
+        if self._returns_model or job.privacy.is_on or overrides(task, "step") or overrides(task, "callbacks"):
             return
         if why_not_sharded(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
             return

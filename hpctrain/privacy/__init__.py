@@ -1,0 +1,1 @@
+"""Differentially private training (DP-SGD): sampling, clipping, noise and the budget. See docs/privacy.md."""

@@ -1,0 +1,190 @@
+"""`PrivacyBudget`: the samples and the noise of each step of a run, and the epsilon that they have spent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib.util import find_spec
+from math import inf
+from typing import Any
+
+import numpy as np
+
+from hpctrain.errors import EnvironmentProblem, SettingsError
+from hpctrain.job.settings import Privacy
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.privacy.accountant import Accountant, is_used_up
+from hpctrain.privacy.keystream import poisson_sample
+from hpctrain.privacy.ledger import Ledger, LedgerFiles, check_format
+
+_AGAIN = "start again in another directory"
+
+
+class PrivacyBudget:
+    """All ranks call each method, except `sample`, and get the same errors.
+
+    Attributes:
+        noise, total_steps: the multiplier of new steps, and the length of the run, from `plan` on.
+        batch_size: the expected one, from `set_sampling` on.
+    """
+
+    def __init__(
+        self,
+        settings: Privacy,
+        files: LedgerFiles,
+        checkpoint_state: Mapping[str, Any] | None,
+        ranks: RankGroup,
+        note: Callable[[str], None],
+        *,
+        continues: bool,
+    ) -> None:
+        """`continues`: whether earlier steps in the directory are those of this run. Raises InputError."""
+        self.settings, self._files, self._ranks, self._note = settings, files, ranks, note
+        saved = (checkpoint_state or {}).get("privacy", {})
+        if checkpoint_state is not None:
+            _check_continued(settings, saved)
+        ranks.each(_check_installed)
+        self.ledger: Ledger = self._of_rank_0(
+            lambda: Ledger(files.read() if continues else None, saved, settings.test_key)
+        )
+        self.noise, self.total_steps = settings.noise or self.ledger.last_noise, 0
+        self._num_samples, self.batch_size = self.ledger.content["sampling"] or (1, 0)
+        self._is_test, self._is_written = bool(settings.test_key or saved.get("has_test_key")), False
+        self._most = inf  # the epsilon at the end of the plan
+        if saved and self.ledger.is_new:
+            note(
+                f"privacy: {files.key.parent} has no ledger of this checkpoint, so epsilon counts only its steps: "
+                "do not release anything that the earlier run has computed after it"
+            )
+        if self._is_test:
+            note("privacy: THIS RUN IS NOT PRIVATE, because anybody can compute the noise of privacy.test_key")
+
+    def _of_rank_0(self, work: Callable[[], Any]) -> Any:
+        return self._ranks.collect(lambda: None if self._ranks.rank else work())[0]
+
+    @property
+    def _accountant(self) -> Accountant:
+        return Accountant(self.settings.accountant, self.batch_size / self._num_samples, self.settings.delta)
+
+    def set_sampling(self, num_samples: int, batch_size: int) -> None:
+        """Raises SettingsError if the run has another one."""
+        sampling = [num_samples, min(batch_size, num_samples)]
+        if self.ledger.content["sampling"] not in (None, sampling):
+            raise SettingsError(
+                f"the privacy budget of this run is for {self._num_samples:,} samples in batches of "
+                f"{self.batch_size:,}, not for {num_samples:,} in batches of {batch_size:,}: restore them, or {_AGAIN}"
+            )
+        self._num_samples, self.batch_size = self.ledger.content["sampling"] = sampling
+
+    def plan(self, total_steps: int) -> None:
+        """Choose the noise for a run of this length; 0: it is not known. Raises SettingsError."""
+        settings, self.total_steps = self.settings, total_steps
+        self.noise, self._most = self._of_rank_0(self._planned)
+        end = f": epsilon {self._most:.4g} at delta {settings.delta:g} after {total_steps:,} steps" * bool(total_steps)
+        self._note(
+            f"privacy: noise {self.noise:.4g}, clipping norm {settings.clip_norm:g}, sampling rate "
+            f"{self._accountant.rate:.4g}{end}"
+        )
+        if settings.delta * self._num_samples >= 1:
+            self._note(f"privacy.delta={settings.delta:g} lets whole samples leak: keep it below 1/{self._num_samples}")
+
+    def _planned(self) -> tuple[float, float]:
+        budget, accountant, noise = self.settings.epsilon, self._accountant, self.noise
+        history_with = partial(self.ledger.history_until, self.total_steps)
+        if budget and not self.total_steps:
+            raise SettingsError(
+                "privacy.epsilon needs the length of the run: loop over run.epochs() or run.steps(), or set "
+                "training.max_steps"
+            )
+        spent = accountant.epsilon(self.ledger.history)
+        if history_with(1.0) == self.ledger.history:
+            return noise, spent
+        if not self.settings.noise:
+            noise = inf if is_used_up(budget, spent) else accountant.find_noise(budget, history_with, noise or 1.0)
+        most = accountant.epsilon(history_with(noise)) if noise < inf else inf
+        if budget and most > budget:
+            needed = f"; with privacy.noise={noise:g} they would reach {most:.4g}" * (noise < inf)
+            raise SettingsError(
+                f"privacy.epsilon={budget:g} is too small for {self.total_steps - self.ledger.step:,} further steps, "
+                f"with {spent:.4g} spent so far{needed}: raise it to the budget of the whole run"
+            )
+        return noise, most
+
+    def sample(self, step: int) -> np.ndarray:
+        """The ids of the global batch of a step, from 0. Any rank and thread."""
+        return poisson_sample(self.ledger.key_of_step(step, "samples"), self._num_samples, self._accountant.rate)
+
+    def spend(self, sketch: np.ndarray) -> tuple[bytes, float]:
+        """Record the next step, whose gradient has this sketch; returns the key and the multiplier of its noise."""
+        ledger = self.ledger
+        if replayed := ledger.replay(sketch):
+            return replayed
+        if self._most == inf:
+            self.plan(0)
+        if ledger.is_repeating and ledger.replays:
+            ledger.replays = False
+            self._note(
+                f"privacy: step {ledger.step + 1:,} has another gradient than before the restart, so repeated steps "
+                "get new noise, and count again"
+            )
+            self.plan(self.total_steps)
+        if self.settings.epsilon and ledger.step >= self.total_steps:
+            error = SettingsError(
+                f"privacy.epsilon={self.settings.epsilon:g} was planned for {self.total_steps:,} batches, and the "
+                "loop wants another: make one pass in each epoch of one run.epochs(), or set only privacy.noise"
+            )
+            error.is_everywhere = True
+            raise error
+        if not self._is_written:
+            self._of_rank_0(lambda: self._files.write(ledger.content, ledger.num_entries))
+            self._is_written = True
+        key, entry = ledger.spend(sketch, self.noise)
+        if not self._ranks.rank:
+            self._files.append(entry)
+        return key, self.noise
+
+    @property
+    def epsilon(self) -> float:
+        """A bound of what is spent so far that is cheap to compute."""
+        bound = self._accountant.rdp_epsilon(self.ledger.history)
+        return min(bound, self._most) if self.ledger.step <= self.total_steps else bound
+
+    def summary(self) -> dict[str, Any]:
+        """The entry `privacy` of summary.json."""
+        return self._spent(self._accountant.epsilon(self.ledger.history))
+
+    def _spent(self, epsilon: float) -> dict[str, Any]:
+        return {
+            "epsilon": epsilon,
+            "delta": self.settings.delta,
+            "noise": self.noise,
+            "sampling_rate": self._accountant.rate,
+            "steps": self.ledger.history.total(),
+            "accountant": self.settings.accountant,
+            **({"has_test_key": True} if self._is_test else {}),
+        }
+
+    def state(self) -> dict[str, Any]:
+        """The entry `privacy` of a checkpoint, which the journal on the disk then covers."""
+        if self._is_written and not self._ranks.rank:
+            self._files.append(b"", sync=True)
+        return {**self._spent(self.epsilon), **self.ledger.state()}
+
+
+def _check_continued(settings: Privacy, saved: Mapping[str, Any]) -> None:
+    if not saved:
+        raise SettingsError(
+            f"the checkpoint was trained without privacy, so no epsilon would hold for its samples: {_AGAIN}; if they "
+            "are public, from its weights (training.initial_weights)"
+        )
+    check_format(saved, "the privacy budget of the checkpoint")
+    if not settings.is_on:
+        raise SettingsError(
+            f"the run is private, with epsilon {saved['epsilon']:.4g} so far: continue it with privacy.epsilon or "
+            f"privacy.noise, or {_AGAIN}"
+        )
+
+
+def _check_installed() -> None:
+    if missing := [name for name in ("torch", "opacus", "cryptography") if not find_spec(name)]:
+        raise EnvironmentProblem(f"privacy needs {' and '.join(missing)}: pip install 'hpctrain[privacy]'")

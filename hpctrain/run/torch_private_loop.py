@@ -1,0 +1,159 @@
+"""DP-SGD in the loop of a script: its shuffled loader draws Poisson batches, each for one private gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from hpctrain.errors import ModelError, SettingsError
+from hpctrain.job.privacy_rules import check_private_loop
+from hpctrain.job.problem import settings_error
+from hpctrain.parallel.registry import distributed_models
+from hpctrain.privacy.budget import PrivacyBudget
+from hpctrain.privacy.torch_dp_sgd import DpSgd
+from hpctrain.run.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
+from hpctrain.run.stateful import global_generators, seed_generator
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.run.script_loop import ScriptLoop
+
+
+class PrivateLoop:
+    """All ranks call each method."""
+
+    def __init__(self, loop: ScriptLoop, budget: PrivacyBudget) -> None:
+        self._loop, self.budget = loop, budget
+        self._dp_sgd: DpSgd | None = None
+        self._dataset: Any = None
+        self._last_step = budget.ledger.step  # at the last `run.step`
+        self._generators: dict[str, Any] = {}  # their states before the batch
+        self._shape: torch.Size | None = None  # of the losses of a sample
+
+    def source(self, plain: BatchSource, dataset: Any) -> BatchSource:
+        """That of a new loader: one that is not shuffled stays as it is, for evaluations. Raises SettingsError."""
+        if not (isinstance(plain, IndexedSource) and plain.shuffle):
+            return plain
+        if self._dataset is not None and dataset is not self._dataset:
+            raise SettingsError("with privacy, only the training data are shuffled: give other loaders shuffle=False")
+        self._dataset = dataset
+        self.budget.set_sampling(plain.num_samples, plain.batch_size)
+        return PoissonSource(plain, self)
+
+    def begin_batch(self, step: int, num_samples: int) -> None:
+        """The loop gets that of this step. Raises SettingsError and ModelError."""
+        run, ledger = self._loop.run, self.budget.ledger
+        if step != ledger.step:
+            raise ModelError(
+                "with privacy, each batch of a shuffled loader needs a backward pass, also a filler: skip none, and "
+                "give loaders for evaluations shuffle=False"
+            )
+        if self._dp_sgd is None and (synchronizers := self._loop.synchronizers()):
+            self._dp_sgd = self._attach({*synchronizers})
+        if self._dp_sgd is None:
+            return  # the script only looks at a batch
+        if not self.budget.total_steps and (total := self._loop.info().total_steps):
+            self.budget.plan(total)
+        for model, synchronizer in distributed_models():
+            if model is self._dp_sgd.model and synchronizer.privacy is not self._dp_sgd:
+                _check_settings(synchronizer)
+                synchronizer.privacy = self._dp_sgd
+        self._dp_sgd.begin_batch(num_samples)
+        # One more sample shifts the dropout masks of the others, and the state in a checkpoint counts the samples.
+        for name, generator in global_generators().items():
+            if name in ("torch", "cuda"):
+                self._generators.setdefault(name, generator.get())
+                seed_generator(name, int.from_bytes(ledger.key_of_step(step, name, run.world.rank)[:7]))
+
+    def _attach(self, synchronizers: set[Synchronizer]) -> DpSgd:
+        run, models = self._loop.run, [model for model, one in distributed_models() if one in synchronizers]
+        if len(models) != 1 or not isinstance(models[0], torch.nn.Module):
+            raise ModelError("privacy needs one distributed torch module: put several into a torch.nn.ModuleList")
+        return DpSgd(models[0], self.budget, run.world, run.note)
+
+    def mean(self, mean: torch.Tensor, values: torch.Tensor, *, has_weights: bool) -> torch.Tensor:
+        """The result of `Run.mean`, with the private gradient. Raises ModelError."""
+        if self._dp_sgd is None:
+            return mean  # `step` refuses it, unless it is an evaluation
+        if not values.dim():
+            raise ModelError('with privacy, run.mean() needs the loss of each sample, e.g. with reduction="none"')
+        rows = values.reshape(len(values), -1)
+        result = self._dp_sgd.attach(mean, rows.sum(1) if has_weights else rows.mean(1))
+        if not has_weights:
+            shape = values.shape[1:]
+            result.register_hook(lambda _: self._check_shape(shape))  # type: ignore[no-untyped-call]
+        return result
+
+    def _check_shape(self, shape: torch.Size) -> None:
+        if self._shape not in (None, shape):
+            raise ModelError(
+                "with privacy, the loss of a sample must not depend on the padding of its batch: pass one value for "
+                "each sample to run.mean(), or the mask as its weights"
+            )
+        self._shape = shape
+
+    def step(self, values: Mapping[str, float]) -> tuple[dict[str, float], int]:
+        """What `run.step` may report instead of these values, and the expected samples. Raises ModelError."""
+        self.restore_generators()
+        num_batches, self._last_step = self.budget.ledger.step - self._last_step, self.budget.ledger.step
+        if not num_batches or any(one.privacy is None for one in self._loop.trained()):
+            raise ModelError(
+                "this step is not private: distribute() and run.track() one model, take each batch from a shuffled "
+                "run.loader() of a data set with a length, and call run.mean(losses).backward() or forward_backward()"
+            )
+        if hidden := sorted(values.keys() - {"learning_rate"}):
+            self._loop.note_once(f"privacy: run.step() does not record {', '.join(hidden)}, which would reveal samples")
+        return {name: values[name] for name in values.keys() - hidden}, num_batches * self.budget.batch_size
+
+    def restore_generators(self) -> None:
+        """Their secret seeds must not reach a checkpoint."""
+        while self._generators:
+            name, state = self._generators.popitem()
+            global_generators()[name].set(state)
+
+    def close(self) -> None:
+        """The model is an ordinary one again."""
+        self.restore_generators()
+        if self._dp_sgd:
+            self._dp_sgd.close()
+        for _, synchronizer in distributed_models():
+            if synchronizer.privacy is self._dp_sgd:
+                synchronizer.privacy = None
+
+
+def _check_settings(synchronizer: Synchronizer) -> None:
+    if synchronizer.settings is None or synchronizer.plan.precision.sixteen_bits:
+        raise SettingsError("privacy needs exact sums of gradients: call distribute() without a Plan or a precision")
+    if problems := check_private_loop(synchronizer.settings):
+        raise settings_error([problem.text for problem in problems])
+
+
+@dataclass(frozen=True)
+class PoissonSource:
+    """Implements `BatchSource`. Its batches have the expected `global_size`, because the real one is secret."""
+
+    plain: IndexedSource
+    loop: PrivateLoop
+    is_poisson = True
+
+    @property
+    def description(self) -> str:
+        """See `BatchSource`."""
+        return f"{self.plain.num_samples:,} samples in Poisson batches of about {self.plain.batch_size:,}"
+
+    @property
+    def length(self) -> int:
+        """See `BatchSource`."""
+        return self.plain.length
+
+    def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
+        """Those of the next steps."""
+        budget = self.loop.budget
+        first = budget.ledger.step
+        drawing = replace(self.plain, draw=lambda _, number: budget.sample(first + number - start))
+        for step, batch in enumerate(drawing.batches(epoch, replica, start, state), first):
+            self.loop.begin_batch(step, batch.num_samples)
+            yield replace(batch, global_size=budget.batch_size)
