@@ -54,7 +54,8 @@ setup(
         "pretrained": ["peft>=0.22", "pillow>=10", "pyarrow>=16", "torch>=2.10", "transformers>=5.27"],
         "encryption": ["cryptography>=51"],
         "crypt4gh": ["crypt4gh>=1.8.6", "cryptography>=51"],
-        "signing": ["model-signing>=1.1", "pyopenssl>=26.5.1"],  # model-signing imports it without declaring it
+        # model-signing imports the other two without declaring them.
+        "signing": ["certifi>=2024.7.4", "model-signing>=1.1", "pyopenssl>=26.5.1"],
         "privacy": ["cryptography>=51", "opacus>=1.6", "torch>=2.10"],
         "dev": [
             "aiohttp",

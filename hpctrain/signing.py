@@ -100,8 +100,8 @@ def verify_signature(model: str | Path, public_key: str | Path) -> None:
 
 
 def _check_installed() -> None:
-    if not (find_spec("model_signing") and find_spec("OpenSSL")):
-        raise EnvironmentProblem('signatures need model-signing and pyOpenSSL: pip install "hpctrain[signing]"')
+    if missing := [name for name in ("model_signing", "OpenSSL", "certifi") if find_spec(name) is None]:
+        raise EnvironmentProblem(f'signatures need the module {missing[0]}: pip install "hpctrain[signing]"')
 
 
 def _check_exists(model: Path) -> None:
