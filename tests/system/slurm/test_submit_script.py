@@ -70,3 +70,16 @@ def test_a_script_on_four_nodes_is_preempted_requeued_and_finishes(
     assert "continues      after step 5" in done.stdout
     assert (summary(run_dir)["status"], summary(run_dir)["num_nodes"]) == ("completed", 4)
     assert summary(run_dir)["final"]["weight"] == pytest.approx(WEIGHT)
+
+
+@pytest.mark.slow
+def test_an_encrypted_job_leaves_its_key_in_no_script_or_log(launch, cluster, repository, tmp_path):
+    secret = "5ec2e7" * 10 + "0000"
+    options = ("--ranks-per-node", "2", "--time", "10", "--follow", "checkpoint.encryption=true")
+    env = {**cluster, "PYTHONPATH": str(repository), "HPCTRAIN_KEY": secret}
+    command = (sys.executable, "-m", "hpctrain.submit", *options, "--", str(RAIN), "--lr", "3e-4")
+    done = launch(*command, env=env, cwd=tmp_path, timeout=SECONDS)
+    assert done.returncode == 0
+    assert next(tmp_path.rglob("state.json")).read_bytes().startswith(b"hpctrain encrypted")
+    assert secret not in done.stdout + done.stderr
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and secret.encode() in path.read_bytes()]

@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from PIL import Image
+from remote_servers import serve
 
 import hpctrain
 from hpctrain import encrypt, key
@@ -170,3 +171,9 @@ def test_the_stored_format_opens(monkeypatch):
     folder = hpctrain.open_encrypted(Path(__file__).parents[1] / "encryption/stored_formats/data")
     with folder.open(*folder.names) as file:
         assert file.read() == b"rain\n"
+
+
+def test_over_http_with_a_key_also_plain_files_are_read(plain, secret):
+    for served, folder, name in ((secret.parent, "secret/", "images"), (secret, "", "a.npz"), (plain, "", "csv/a.csv")):
+        with serve("http", served) as (url, _):
+            np.testing.assert_equal(read(FILES[name], f"{url}/{folder}{name}"), read(FILES[name], plain / name))
