@@ -7,10 +7,13 @@ tokens.int32   the tokens of all records; ~token for one that is not predicted
 ends.int64     where each record ends
 labels.int32   the class of each record, if they have one
 index.json     format, classes, and a checksum of these files
+
+If the data or the run are encrypted, so are these files and all temporary ones, and the name is a keyed hash.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import os
@@ -20,18 +23,21 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from zlib import crc32
 
 import numpy as np
 
-from hpctrain.errors import EnvironmentProblem
+from hpctrain.data.sources.files import Place, num_bytes
+from hpctrain.encryption.array import EncryptedArray
+from hpctrain.encryption.cipher import SecretKey
+from hpctrain.encryption.keyring import Keyring
+from hpctrain.errors import AuthenticationError, EnvironmentProblem
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.records import CorpusRecord, reading
-from hpctrain.whole_file import read_json_object, why_not_written, write_json
+from hpctrain.whole_file import why_not_written
 
 FORMAT = 1
 _FILES = ("tokens.int32", "ends.int64", "labels.int32")
@@ -42,12 +48,32 @@ Encode = Callable[[list[CorpusRecord]], tuple[list[Any], list[str]]]
 """The tokens of each record of a block, and their labels, if any."""
 
 
+def _open(path: Path, secret: SecretKey | None) -> BinaryIO:
+    return secret.reader(path.open("rb"), [path.name], path) if secret else path.open("rb")
+
+
+@contextmanager
+def _create(path: Path, secret: SecretKey | None, *, syncs: bool = True) -> Iterator[Any]:
+    with path.open("wb") as file:
+        writer = secret.writer(file.write, [path.name]) if secret else None
+        yield writer or file
+        if writer:
+            writer.finish()
+        if syncs:
+            file.flush()
+            os.fsync(file.fileno())
+
+
 class Corpus:
     """An entry of the cache."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        index = read_json_object(folder / "index.json") or {}
+    def __init__(self, folder: Path, secret: SecretKey | None) -> None:
+        self._folder, self._secret, index = folder, secret, {}
+        with (
+            suppress(OSError, ValueError, TypeError, AuthenticationError),
+            _open(folder / "index.json", secret) as file,
+        ):
+            index = dict(json.load(file))
         self.classes: list[str] = index.get("classes", [])
         self.checksum: int = index.get("checksum", 0)
         try:
@@ -56,12 +82,16 @@ class Corpus:
             self.is_whole = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Corpus, (self._folder,)  # a spawned worker maps the files itself
+        return Corpus, (self._folder, self._secret)  # a spawned worker maps the files itself
 
-    @cached_property
-    def arrays(self) -> tuple[np.ndarray, ...]:
+    @functools.cached_property
+    def arrays(self) -> tuple[Any, ...]:
         """Tokens, ends and labels."""
         files = [self._folder / name for name in _FILES]
+        if self._secret:
+            return tuple(
+                EncryptedArray(functools.partial(_open, file, self._secret), file.suffix[1:]) for file in files
+            )
         return tuple(
             np.memmap(file, file.suffix[1:], "r") if file.stat().st_size else np.empty(0, file.suffix[1:])
             for file in files
@@ -70,11 +100,11 @@ class Corpus:
     def record(self, number: int) -> np.ndarray:
         """Its tokens."""
         tokens, ends, _ = self.arrays
-        return tokens[ends[number - 1] if number else 0 : ends[number]]
+        return np.asarray(tokens[ends[number - 1] if number else 0 : ends[number]])
 
 
 def tokenised(
-    files: Sequence[Path],
+    files: Sequence[Place],
     blocks: Iterable[list[CorpusRecord]],
     encode: Encode,
     *,
@@ -87,29 +117,31 @@ def tokenised(
     `key`: all else that the result of `encode` depends on, for JSON. Raises DataError and EnvironmentProblem.
     """
     described = json.dumps([FORMAT, key, _content_hashes(files, ranks)], default=str)
+    if secret := ranks.once(Keyring.current().cache_key):
+        secret, described = secret.derive("files", described), secret.derive("name", described).secret.hex()
     folder = cache / f"tokens-{FORMAT}-{hashlib.sha256(described.encode()).hexdigest()[:32]}"
-    if not ranks.gather(ranks.rank == 0 and Corpus(folder).is_whole)[0]:
+    if not ranks.gather(ranks.rank == 0 and Corpus(folder, secret).is_whole)[0]:
         partial = ranks.collect(lambda: cache if ranks.rank else _begin(cache))[0]
         try:
             ranks.each(lambda: _check_visible(partial.is_dir(), cache))
             own = islice(blocks, ranks.rank, None, ranks.size)
-            parts = ranks.collect(lambda: _write_part(partial / f"part-{ranks.rank}", map(encode, own)))
-            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, folder))
+            parts = ranks.collect(lambda: _write_part(partial / f"part-{ranks.rank}", map(encode, own), secret))
+            ranks.each(lambda: None if ranks.rank else _publish(partial, parts, folder, secret))
         finally:
             if ranks.rank == 0:
                 shutil.rmtree(partial, ignore_errors=True)
-    corpus = Corpus(folder)
+    corpus = Corpus(folder, secret)
     ranks.each(lambda: _check_visible(corpus.is_whole, cache))
     return corpus
 
 
-def _content_hashes(files: Sequence[Path], ranks: RankGroup) -> list[tuple[int, int, str]]:
+def _content_hashes(files: Sequence[Place], ranks: RankGroup) -> list[tuple[int, int, str]]:
     """Of each piece of each file; each rank reads some."""
 
     def pieces() -> Iterator[tuple[int, int]]:
         for number, file in enumerate(files):
             with reading(file):
-                yield from ((number, start) for start in range(0, file.stat().st_size, _HASHED_BYTES))
+                yield from ((number, start) for start in range(0, num_bytes(file), _HASHED_BYTES))
 
     def hashed(number: int, start: int) -> tuple[int, int, str]:
         with reading(files[number]), files[number].open("rb") as file:
@@ -140,10 +172,12 @@ def _check_visible(is_visible: bool, cache: Path) -> None:
         )
 
 
-def _write_part(path: Path, encoded: Iterable[tuple[list[Any], list[str]]]) -> tuple[int, set[str]]:
+def _write_part(
+    path: Path, encoded: Iterable[tuple[list[Any], list[str]]], secret: SecretKey | None
+) -> tuple[int, set[str]]:
     """Returns the number of blocks, and the labels that occur."""
     num_blocks, found = 0, set[str]()
-    with _writing(path), path.open("wb") as file:
+    with _writing(path), _create(path, secret, syncs=False) as file:
         for records, labels in encoded:
             np.save(file, np.concatenate([np.asarray(tokens, np.int32) for tokens in records]))
             np.save(file, np.array([*map(len, records)], np.int64))
@@ -153,7 +187,7 @@ def _write_part(path: Path, encoded: Iterable[tuple[list[Any], list[str]]]) -> t
     return num_blocks, found
 
 
-def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path) -> None:
+def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path, secret: SecretKey | None) -> None:
     """Join the blocks in their order, so that the entry does not depend on the number of ranks."""
     classes = sorted({label for _, labels in parts for label in labels})
     numbers = {label: number for number, label in enumerate(classes)}
@@ -161,9 +195,9 @@ def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path)
     with _writing(whole):
         whole.mkdir()
         with ExitStack() as stack:
-            outputs = [stack.enter_context((whole / name).open("wb")) for name in _FILES]
+            outputs = [stack.enter_context(_create(whole / name, secret)) for name in _FILES]
             for block in range(sum(num_blocks for num_blocks, _ in parts)):
-                with (partial / f"part-{(rank := block % len(parts))}").open("rb") as part:
+                with _open(partial / f"part-{(rank := block % len(parts))}", secret) as part:
                     part.seek(offsets[rank])
                     tokens, lengths, labels = (np.load(part) for _ in _FILES)
                     offsets[rank] = part.tell()
@@ -172,18 +206,17 @@ def _publish(partial: Path, parts: Sequence[tuple[int, set[str]]], folder: Path)
                     output.write(array.data)
                     checksum = crc32(array.data, checksum)
                 end += len(tokens)
-            for output in outputs:
-                output.flush()
-                os.fsync(output.fileno())
-            sizes = [output.tell() for output in outputs]
-        write_json(whole / "index.json", {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes})
-        if folder.exists() and not Corpus(folder).is_whole:  # as after a purge of old files
+        sizes = [(whole / name).stat().st_size for name in _FILES]
+        index = {"format": FORMAT, "classes": classes, "checksum": checksum, "bytes": sizes}
+        with _create(whole / "index.json", secret) as file:
+            file.write(json.dumps(index).encode())
+        if folder.exists() and not Corpus(folder, secret).is_whole:  # as after a purge of old files
             with suppress(FileNotFoundError):
                 folder.rename(partial / "damaged")
         try:
             whole.rename(folder)
         except OSError:
-            if not Corpus(folder).is_whole:  # else another job was faster
+            if not Corpus(folder, secret).is_whole:  # else another job was faster
                 raise
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import exp, log, sqrt
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,8 @@ import numpy as np
 import torch
 
 from hpctrain.data.sources.catalog import PackedList
+from hpctrain.data.sources.encrypted import share_data_keys
+from hpctrain.data.sources.files import Place, num_bytes, parts_below, place_of
 from hpctrain.errors import DataError
 from hpctrain.pretrained.torch_task import Classifier
 
@@ -23,11 +25,14 @@ _AREAS, _ASPECT = (0.25, 1.0), 4 / 3  # of a random crop
 class LabelledImages:
     """Pairs of the model's input and a class."""
 
-    def __init__(self, files: PackedList, numbers: Mapping[str, int], processor: Any, augment: str) -> None:
-        """`files`: each with its label. `augment`: the setting."""
+    def __init__(
+        self, root: Place, files: PackedList, numbers: Mapping[str, int], processor: Any, augment: str
+    ) -> None:
+        """`files`: names below `root`, each with its label. `augment`: the setting."""
         from PIL import Image
 
         self._files, self._numbers, self._processor, self._augment = files, numbers, processor, augment
+        self._root = root
         square, wide = (self._pixels(Image.new("RGB", (width, 64))).shape for width in (64, 96))
         self._size, self._keeps_aspect = (square[2], square[1]), square != wide
 
@@ -37,8 +42,8 @@ class LabelledImages:
     def __getitem__(self, index: int) -> tuple[dict[str, torch.Tensor], int]:
         from PIL import Image, ImageOps
 
-        path, label = self._files[index]
-        image, options = read_image(path), {}
+        name, label = self._files[index]
+        image, options = read_image(self._root / name), {}
         if "flip" in self._augment and random.random() < 0.5:
             image = ImageOps.mirror(image)
         if "crop" in self._augment:
@@ -65,22 +70,25 @@ class ImageClassification(Classifier):
             beside = next((str(path) for name in _TESTS if (path := Path(data.path) / name).is_dir()), "")
             paths = {"path": str(Path(data.path) / _TRAIN), "test_path": data.test_path or beside}
             data = self._data = data.model_copy(update=paths)
-        train, labels, checksum = ranks.once(lambda: _listed(data.path))
-        test, test_labels, _ = ranks.once(lambda: _listed(data.test_path)) if data.test_path else (train, labels, 0)
+        share_data_keys((data.path, data.test_path), ranks)
+        root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))
+        train, labels, checksum = ranks.once(lambda: _listed(root))
+        test, test_labels, _ = ranks.once(lambda: _listed(test_root)) if data.test_path else (train, labels, 0)
         numbers = self._number_classes(labels, test_labels)
         self.fingerprint["names or sizes of the images"] = checksum
         processor = self.preprocessor
         return self._split(
-            LabelledImages(train, numbers, processor, data.augment), LabelledImages(test, numbers, processor, "none")
+            LabelledImages(root, train, numbers, processor, data.augment),
+            LabelledImages(test_root, test, numbers, processor, "none"),
         )
 
 
-def read_image(path: str) -> Any:
+def read_image(path: Place) -> Any:
     """Upright, in RGB, on white where it is transparent. Raises DataError."""
     from PIL import Image, ImageOps
 
     try:
-        with Image.open(path) as opened:
+        with path.open("rb") as file, Image.open(file) as opened:
             image = ImageOps.exif_transpose(opened)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         raise DataError(f"{path} cannot be read as an image ({error}): remove or replace it") from None
@@ -93,7 +101,7 @@ def read_image(path: str) -> Any:
     return image.convert("RGB")
 
 
-def _listed(path: str) -> tuple[PackedList, list[str], int]:
+def _listed(path: Place) -> tuple[PackedList, list[str], int]:
     """The images with their labels, the distinct labels, and a checksum of their names and sizes."""
     from PIL import Image
 
@@ -101,14 +109,16 @@ def _listed(path: str) -> tuple[PackedList, list[str], int]:
     endings -= {".h5", ".hdf", ".ps", ".eps", ".mpg", ".mpeg"}
     files, checksum = [], 0
     try:
-        for folder in sorted(folder for folder in Path(path).iterdir() if folder.is_dir()):
-            for file in sorted(folder.rglob("*")):
-                name = file.relative_to(path)
+        inside: Iterable[Place] = path.iterdir()
+        for folder in sorted((folder for folder in inside if folder.is_dir()), key=lambda folder: folder.name):
+            found: Iterable[Place] = sorted(folder.rglob("*")) if isinstance(folder, Path) else folder.files()
+            for file in found:
+                name = Path(*parts_below(path, file))
                 if file.suffix.lower() in endings and not any(
                     part.startswith((".", "__MACOSX")) for part in name.parts
                 ):
-                    files.append((str(file), folder.name))
-                    checksum = crc32(repr((str(name), file.stat().st_size)).encode(), checksum)
+                    files.append((str(name), folder.name))
+                    checksum = crc32(repr((str(name), num_bytes(file))).encode(), checksum)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
     if not files:

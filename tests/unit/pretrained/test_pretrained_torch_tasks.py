@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import shutil
 
 import numpy as np
@@ -10,9 +11,11 @@ import pytest
 import torch
 from support.tiny_pretrained import TEMPLATE, VOCABULARY, save_model, texts, write_jsonl
 
-from hpctrain import load_job
+from hpctrain import encrypt, load_job
+from hpctrain.encryption.cipher import MAGIC
 from hpctrain.errors import DataError, InputError, SettingsError
 from hpctrain.job.record import JobRecord
+from hpctrain.launch.user_key import keyring_of
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.tracing.torch_deferred_init import materialize
 from hpctrain.train.tasks.find_task import create_task
@@ -104,6 +107,42 @@ def test_classes_of_texts_and_what_lora_trains(task_of):
     model = task.model()
     trained = {name.split(".")[-4] for name, weights in model.named_parameters() if weights.requires_grad}
     assert (trained, model.config.id2label) == ({"query", "dense", "classifier"}, {0: "9", 1: "10"})
+
+
+@pytest.mark.parametrize(
+    ("kind", "model", "path"),
+    [("causal_lm", "gpt2", "a.jsonl"), ("text_classification", "bert", "a.jsonl"), ("image_classification", "vit", "")],
+)
+def test_encrypted_data_give_the_same_samples_and_no_plain_cache(models, tmp_path, monkeypatch, kind, model, path):
+    from PIL import Image
+
+    monkeypatch.setenv("HPCTRAIN_KEY", "1" * 64)
+    for color in ("red", "blue"):
+        (tmp_path / "plain" / color).mkdir(parents=True)
+        Image.new("RGB", (9, 9), color).save(tmp_path / "plain" / color / "1.png")
+    write_jsonl(tmp_path / "plain/a.jsonl", [{"text": text, "label": len(text) % 3} for text in texts(260)])
+    assert encrypt.main([str(tmp_path / "plain"), str(tmp_path / "secret")]) == 0
+
+    def samples(folder, cache, *more):
+        given = f"task.kind={kind}", f"model.pretrained={models[model]}", f"data.path={tmp_path / folder / path}"
+        job = load_job(
+            None,
+            [
+                *given,
+                f"data.cache_dir={tmp_path / cache}" if path else "data.augment=none",
+                "data.test_fraction=0",
+                *more,
+            ],
+        )
+        with keyring_of(job.checkpoint).in_use():
+            train, _ = create_task(job).datasets()
+        in_worker = pickle.loads(pickle.dumps(train))
+        return [in_worker[number] for number in (0, 1, len(train) - 1)]
+
+    expected = samples("plain", "open")
+    torch.testing.assert_close(samples("secret", "cache/data"), expected, rtol=0, atol=0)
+    torch.testing.assert_close(samples("plain", "cache/run", "checkpoint.encryption=true"), expected, rtol=0, atol=0)
+    assert [file.read_bytes()[: len(MAGIC)] for file in tmp_path.glob("cache/**/*.*")] == [MAGIC] * (8 if path else 0)
 
 
 def test_images_of_any_mode_are_upright_rgb(models, tmp_path):
