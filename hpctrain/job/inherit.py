@@ -51,6 +51,8 @@ def inherit(
     degrees = [plain.value(name) if name in left_out else recorded.get(name, default_of(name)) for name in _DEGREES]
     if num_ranks and not _fits(degrees, num_ranks):
         left_out |= {*_OF_MESH}
+    if num_ranks and isinstance(size := recorded.get("parallel.shard_group"), int) and 0 < size < num_ranks:
+        left_out |= {"parallel.shard_group"} if num_ranks % size else set()
     while True:
         kept = {name: value for name, value in recorded.items() if name not in left_out}
         source = _with(path, overrides, kept, record, plain)

@@ -33,7 +33,8 @@ class NodeSums:
     @classmethod
     def of(cls, group: Group, num_workers: int = 0, num_leaders: int = 1) -> NodeSums | None:
         """None on one node, and if each has one rank. By default all ranks are workers."""
-        return cls(group, num_workers or group.size, num_leaders) if 1 < group.num_nodes < group.size else None
+        has_two_levels = group.num_nodes > 1 and group.num_nodes < group.size
+        return cls(group, num_workers or group.size, num_leaders) if has_two_levels else None
 
     def leader_of(self, number: int) -> int:
         """The local rank that compresses and sends the array with this number. Any rank."""

@@ -165,3 +165,19 @@ def test_sixteen_bits_of_many_ranks(nodes: Group, device: Any, monkeypatch: pyte
     ours = Training(nodes, device, compression="fp16", gradient_sync="replicated")
     for found, expected in zip(ours.backward(), Training().backward(), strict=True):
         assert 0 < (found - expected).norm() < 2**-9 * expected.norm()
+
+
+@pytest.mark.mpi(min_size=4)
+@each_shard
+def test_shard_groups_sum_several_passes_in_mixed_precision(nodes: Group, device: Any, shard: str) -> None:
+    """All these numbers are exact in bfloat16."""
+    model = nn.Linear(300, 257, bias=False).to(device)
+    optimizer, before = torch.optim.SGD(model.parameters(), lr=1.0), nn.init.ones_(model.weight).detach().cpu().clone()
+    options: Any = {"precision": "bf16_mixed", "accumulate_batches": 2, "read_gradients": False}
+    hpctrain.distribute(model, optimizer, group=nodes, shard=shard, shard_group="node", **options)
+    inputs = torch.arange(300.0) % 7
+    for _ in range(2):
+        model((inputs * nodes.rank).to(device)).sum().backward()
+    optimizer.step()
+    assert torch.equal(hpctrain.state_dict(model, optimizer)["model"]["weight"], before - inputs * (nodes.size - 1))
+    hpctrain.close(model)

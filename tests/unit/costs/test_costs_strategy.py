@@ -102,9 +102,9 @@ def test_hybrid_shards_only_send_gradients_between_nodes() -> None:
 
 def test_payloads_never_cost_more_than_dense_gradients() -> None:
     many = Allocation(200, 1)
-    assert Strategy("all_reduce", "gathered", sent_share=0.02).traffic(many, N) == Strategy("all_reduce").traffic(
-        many, N
-    )
+    assert Strategy("all_reduce", "gathered_by_nodes", sent_share=0.02).traffic(many, N) == Strategy(
+        "all_reduce"
+    ).traffic(many, N)
 
 
 def test_local_steps_spread_an_all_reduce() -> None:

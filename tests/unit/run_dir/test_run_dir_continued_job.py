@@ -106,6 +106,12 @@ def test_recorded_parallelism_yields_to_another_strategy_or_world() -> None:
     assert continued("parallel.gradient_sync=replicated", num_ranks=4).parallel.shard == "none"
 
 
+def test_recorded_shard_groups_yield_to_a_world_that_they_do_not_divide() -> None:
+    recorded("parallel.shard=gradients parallel.shard_group=4")
+    assert [continued(num_ranks=size).parallel.shard_group for size in (1, 6, 8)] == [4, "all", 4]
+    assert continued("parallel.shard=none").parallel.shard_group == "all"
+
+
 def test_other_recorded_settings_do_not_yield() -> None:
     recorded("training.reproducible=true")
     with pytest.raises(SettingsError, match=r"run/job\.json: training\.reproducible=true and parallel\.compression"):
