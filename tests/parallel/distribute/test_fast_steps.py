@@ -157,3 +157,15 @@ def test_weights_in_channels_last_train_on_each_axis(group: Group, axis: str) ->
     (serial(x) - x).square().mean().backward()
     plain.step()
     assert_close(hpctrain.state_dict(model, optimizer)["model"], serial.state_dict())
+
+
+@pytest.mark.parametrize("chosen", [{}, {"MALLOC_TRIM_THRESHOLD_": "0"}, {"GLIBC_TUNABLES": "glibc.malloc.mmap_max=9"}])
+def test_freed_memory_is_kept_unless_the_user_chose(
+    group: Group, monkeypatch: pytest.MonkeyPatch, chosen: dict[str, str]
+) -> None:
+    calls = []
+    monkeypatch.setattr("hpctrain.parallel.distribute.keep_freed_memory", lambda: calls.append(True))
+    for name, value in chosen.items():
+        monkeypatch.setenv(name, value)
+    mixed(group)
+    assert bool(calls) == (not chosen)
