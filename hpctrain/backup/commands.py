@@ -15,13 +15,14 @@ from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restor
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import kept_names
+from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
 from hpctrain.job.record import read_record
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
-from hpctrain.launch.user_key import unlocked
+from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.printable import say
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -30,7 +31,8 @@ def prune_run(path: Path, keep: int, *, is_dry_run: bool, key_file: str = "") ->
     """Remove the checkpoints that are older than `keep` verified ones, except the best. Raises HpctrainError."""
     if keep < 1:
         raise InputError(f"--keep is {keep}, but must be at least 1")
-    folder = unlocked(RunDir(path).checkpoints if RunDir(path).checkpoints.is_dir() else path, key_file)
+    place = RunDir(path).checkpoints if RunDir(path).checkpoints.is_dir() else path
+    folder = Folder(place, checkpoint_key(place, key_file))
     names = [name for name in manifest.newest_first(folder) if not name.startswith(".")]
     if not names:
         raise InputError(f"there is no checkpoint in {path}: name a run directory, or its folder of checkpoints")

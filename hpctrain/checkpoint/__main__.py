@@ -195,10 +195,10 @@ def _newest(path: Path, key_file: str) -> Checkpoint:
 
 def _unlocked(path: Path, key_file: str) -> list[tuple[Folder, str]]:
     """Those of `_found`, with their key if they are encrypted."""
-    from hpctrain.launch.user_key import unlocked
+    from hpctrain.launch.user_key import checkpoint_key
 
-    unlock = cache(unlocked)
-    return [(unlock(folder.path, key_file), name) for folder, name in _found(path)]
+    key_of = cache(checkpoint_key)
+    return [(Folder(folder.path, key_of(folder.path, key_file)), name) for folder, name in _found(path)]
 
 
 def _found(path: Path) -> list[tuple[Folder, str]]:

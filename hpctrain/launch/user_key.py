@@ -6,7 +6,6 @@ from contextlib import suppress
 from os.path import expanduser
 from pathlib import Path
 
-from hpctrain.checkpoint.folder import Folder
 from hpctrain.encryption.cipher import SecretKey
 from hpctrain.encryption.data_folder import EncryptedFolder
 from hpctrain.encryption.keyring import Keyring
@@ -54,12 +53,12 @@ def _recorded(folder: Path) -> Checkpoint:
     return Checkpoint()
 
 
-def unlocked(folder: Path, key_file: str | Path = "") -> Folder:
-    """These checkpoints, to be read outside of a run. With `key_file` they must be encrypted. Raises InputError."""
+def checkpoint_key(folder: Path, key_file: str | Path = "") -> SecretKey | None:
+    """To read these checkpoints outside of a run. With `key_file` they must be encrypted. Raises InputError."""
     key = read_wrapped(folder, source_for(folder, key_file))
     if not key and (key_file or _recorded(folder).is_encrypted):
         raise _not_encrypted(folder)
-    return Folder(folder, key)
+    return key
 
 
 def run_keys(

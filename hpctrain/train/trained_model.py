@@ -31,7 +31,7 @@ from hpctrain.data.sources.names import shown
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
-from hpctrain.launch.user_key import unlocked
+from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.models.build import build_nn, build_torch
 from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.find_run import find_run
@@ -196,7 +196,7 @@ def load_model(
     run_dir = find_run(str(run), is_trained=True)
     if public_key is not None:
         verify_signature(run_dir.path, public_key)
-    run_dir = RunDir(run_dir.path, unlocked(run_dir.checkpoints, key_file).key)
+    run_dir = RunDir(run_dir.path, checkpoint_key(run_dir.checkpoints, key_file))
     checkpoint, problems = (
         (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key), [])
         if best

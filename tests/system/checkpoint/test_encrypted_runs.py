@@ -14,7 +14,7 @@ from hpctrain import encrypt, key, submit
 from hpctrain.checkpoint.__main__ import main as checkpoint
 from hpctrain.encryption.cipher import MAGIC
 from hpctrain.launch.stage.bundle import data_roots
-from hpctrain.launch.user_key import unlocked
+from hpctrain.launch.user_key import checkpoint_key
 
 LOOP = str(Path(__file__).parents[2] / "support" / "programs" / "failing_loop.py")
 TRAIN = ("python", "-m", "hpctrain.train")
@@ -69,7 +69,7 @@ def test_train_rotate_lose_the_directory_continue_and_use(launch, work, capsys, 
     for pattern in ("*.safetensors", "state.json", "preparation.npz"):
         assert {path.read_bytes()[: len(MAGIC)] for path in work.rglob(pattern)} == {MAGIC}
     outputs = [first.stdout, first.stderr, second.stdout, second.stderr, *capsys.readouterr()]
-    secrets = unlocked(work / "run/checkpoints").key.secret, *(array.tobytes()[:32] for array in weights.values())
+    secrets = checkpoint_key(work / "run/checkpoints").secret, *(array.tobytes()[:32] for array in weights.values())
     assert leaks(work, outputs, *secrets) == []
     assert leaks(work, [secrets[0].hex()], *secrets) == ["output"]
 
@@ -88,7 +88,7 @@ def test_a_supervised_script_with_the_key_in_its_environment(launch, work):
     refused = launch(*command, **how)
     assert (refused.returncode, refused.stderr.count("step-00000020: state.json is")) == (2, 1)
     outputs = done.stdout, done.stderr, refused.stdout, refused.stderr
-    assert leaks(work, outputs, unlocked(work / "run/checkpoints", "../old.key").key.secret) == []
+    assert leaks(work, outputs, checkpoint_key(work / "run/checkpoints", "../old.key").secret) == []
 
 
 @pytest.mark.slow
