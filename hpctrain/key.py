@@ -30,14 +30,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     rotate.add_argument("--key-file", default="", metavar="OLD", help="default: by the environment, or job.json")
     rotate.add_argument("--backup", default="", metavar="PLACE", help="default: checkpoint.backup of job.json")
     new = rotate.add_mutually_exclusive_group(required=True)
-    new.add_argument("--new-key-file", type=os.path.abspath, metavar="NEW", help="from `hpctrain key new`")
+    new.add_argument("--new-key-file", default="", metavar="NEW", help="from `hpctrain key new`")
     new.add_argument("--new-key-command", default="", metavar="COMMAND", help="that prints the new key")
     try:
         given = parser.parse_args(arguments)
         if given.command == "new":
             _new(Path(given.file))
         else:
-            source = KeySource(given.new_key_file or "", given.new_key_command)
+            source = KeySource(given.new_key_file and os.path.abspath(given.new_key_file), given.new_key_command)
             _rotate(given.path.resolve(), given.key_file, source, given.backup)
     except HpctrainError as error:
         say(f"hpctrain: {error}", file=sys.stderr)
