@@ -125,6 +125,7 @@ def test_a_continued_script_equals_plain_dp_sgd(group, folder, backward, batch_s
     assert (summary["final"], summary["privacy"]["steps"]) == ({}, 24 // batch_size)
 
 
+@pytest.mark.slow
 def test_the_noise_is_added_once_and_does_not_follow_from_the_seed(group, folder):
     found = []
     for name in "ab":
@@ -151,7 +152,7 @@ class Weighted(hpctrain.Task):
         return torch.optim.SGD(model.parameters(), 0.01)
 
 
-@pytest.mark.parametrize("batch_size", [12, slow(1)])
+@pytest.mark.parametrize("batch_size", [slow(12), slow(1)])
 def test_a_task_is_not_divided_by_the_weights_of_its_batch(group, folder, batch_size):
     length = f"training.batch_size={batch_size}", "training.epochs=1", "training.accumulate=2"
     result = hpctrain.fit(Weighted(), *QUIET, *FIXED, *length, "training.dtype=float64", f"run.dir={folder}")

@@ -8,7 +8,7 @@ from torch import nn
 
 from hpctrain.nn.torch_matmul import Linear
 from hpctrain.privacy import torch_clipping
-from hpctrain.privacy.keystream import derive_key
+from hpctrain.privacy.keystream import Keystream, derive_key
 from hpctrain.privacy.torch_layer_calls import layer_calls, output_gradients, watch_layers
 from hpctrain.privacy.torch_noise import add_noise
 
@@ -61,3 +61,11 @@ def test_noise_is_normal_and_can_begin_anywhere():
     assert torch.equal(part, whole[777:50_777])
     assert whole.var() == pytest.approx(9, rel=0.012)
     assert (torch.special.ndtr(whole.sort().values / 3) - torch.linspace(0, 1, 200_000)).abs().max() < 0.0045
+
+
+def test_noise_is_the_box_muller_transform_of_the_keystream():
+    noise, key = torch.zeros(2**14, dtype=torch.float64), derive_key(b"test")
+    add_noise(noise, key, 1.0)
+    first, second = torch.from_numpy((Keystream(key).words(2**14).view("<u8") >> 11) * 2.0**-53).view(2, -1)
+    radius, angle = (-2 * (first + 2.0**-53).log()).sqrt(), 2 * torch.pi * second
+    torch.testing.assert_close(noise, torch.cat([-radius * angle.cos(), radius * angle.sin()]), rtol=0, atol=1e-12)
