@@ -186,14 +186,17 @@ def test_a_job_equals_that_of_one_rank(group, folder, on_ranks, repository, text
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "lora"), [("gpt2", "{r=4,dropout=0.1}"), ("gpt2", "{}"), ("llama", "{}")])
+@pytest.mark.parametrize(
+    ("kind", "lora"), [("gpt2", "{r=4,dropout=0.1}"), ("gpt2", "{}"), ("llama", "{}"), ("bert", "{r=4}")]
+)
 def test_a_pretrained_model_equals_that_of_single_samples(group, folder, on_ranks, kind, lora):
     for _ in on_ranks(1):
         save_model(folder / "model", kind)
-        write_jsonl(folder / "a.jsonl", [{"text": text} for text in texts(21)])
-    own = [*FIXED, "task.kind=causal_lm", f"model.pretrained={folder / 'model'}", f"data.path={folder / 'a.jsonl'}"]
+        write_jsonl(folder / "a.jsonl", [{"text": text, "label": len(text) % 2} for text in texts(21)])
+    own = [*FIXED, f"model.pretrained={folder / 'model'}", f"data.path={folder / 'a.jsonl'}"]
     own += [f"model.lora={lora}", f"data.cache_dir={folder / 'cache'}", "training.batch_size=9", "training.max_steps=3"]
     own += ["optimizer.name=sgd", "optimizer.lr=0.05"]
+    own += ["task.kind=text_classification" if kind == "bert" else "task.kind=causal_lm"]
     _, weights = job(folder / "all", *own)
     for _ in on_ranks(1):
         torch.testing.assert_close(weights, job(folder / "one", *own, "training.accumulate=17")[1])
