@@ -15,7 +15,7 @@ from opacus.grad_sample.functorch import ft_compute_per_sample_gradient
 from opacus.grad_sample.linear import compute_linear_norm_sample
 
 from hpctrain.nn.torch_matmul import Linear
-from hpctrain.privacy.torch_layer_calls import LayerCall, NotLayerwiseError
+from hpctrain.privacy.torch_layer_calls import NotedCall, NotLayerwiseError
 
 _MOST_NUMBERS = {"cpu": 2**22, "cuda": 2**27}  # in the per-sample gradients that exist at one time
 
@@ -43,7 +43,7 @@ class ClippedSum:
             self._add(gradients, [])
 
     @torch.no_grad()
-    def add_batch(self, calls: Sequence[tuple[LayerCall, torch.Tensor]]) -> None:
+    def add_batch(self, calls: Sequence[tuple[NotedCall, torch.Tensor]]) -> None:
         """The calls of layers, with the gradients of their outputs. Raises NotLayerwiseError before it adds any."""
         uses = Counter(weight for call, _ in calls for weight in call.layer.parameters() if weight.requires_grad)
         ghosts = {call.layer for call, _ in calls if _has_ghost_norm(call, uses)}
@@ -55,7 +55,7 @@ class ClippedSum:
             for start in range(0, len(calls[0][1]) if calls else 0, number):
                 self._add_rows(calls, ghosts, slice(start, start + number))
 
-    def _add_rows(self, calls: Sequence[tuple[LayerCall, torch.Tensor]], ghosts: set[Any], rows: slice) -> None:
+    def _add_rows(self, calls: Sequence[tuple[NotedCall, torch.Tensor]], ghosts: set[Any], rows: slice) -> None:
         gradients: dict[torch.Tensor, torch.Tensor] = {}
         norms: list[torch.Tensor] = []
         products: list[tuple[Any, torch.Tensor, torch.Tensor]] = []
@@ -98,7 +98,7 @@ def _kind(layer: torch.nn.Module) -> type:
     return torch.nn.Linear if type(layer) is Linear else type(layer)
 
 
-def _has_ghost_norm(call: LayerCall, uses: Mapping[Any, int]) -> bool:
+def _has_ghost_norm(call: NotedCall, uses: Mapping[Any, int]) -> bool:
     """Whether its norms can be computed without its gradients, and with fewer operations."""
     layer: Any = call.layer
     if _kind(layer) is not torch.nn.Linear or uses[layer.weight] != 1 or uses[layer.bias] > 1:

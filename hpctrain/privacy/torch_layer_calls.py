@@ -23,7 +23,7 @@ class NotLayerwiseError(Exception):
 
 
 @dataclass(frozen=True)
-class LayerCall:
+class NotedCall:
     """`version`, `source`: the counter of changes of the inputs, and their node. `shape`, `number`: of the output."""
 
     layer: torch.nn.Module
@@ -56,13 +56,13 @@ def _note_call(layer: torch.nn.Module, args: tuple[Any, ...], kwargs: Mapping[st
         made = base  # a change in place, such as that of a ReLU, takes the node of a view out of the graph
     if made.grad_fn and made is not inputs and made is not inputs._base:
         source = get_gradient_edge(inputs).node if inputs.requires_grad else None
-        call = LayerCall(layer, inputs.detach(), inputs._version, source, output.shape, made.output_nr)
+        call = NotedCall(layer, inputs.detach(), inputs._version, source, output.shape, made.output_nr)
         made.grad_fn.metadata[_NOTE] = call
 
 
 def layer_calls(
     loss: torch.Tensor, names: Mapping[torch.Tensor, str], num_samples: int
-) -> list[tuple[LayerCall, GradientEdge]]:
+) -> list[tuple[NotedCall, GradientEdge]]:
     """All through which `loss` depends on the weights with these names. Raises NotLayerwiseError and ModelError."""
     waiting: list[Any] = [loss.grad_fn]
     found, seen, obstacle = [], set(), ""
@@ -90,8 +90,8 @@ def layer_calls(
 
 
 def output_gradients(
-    loss: torch.Tensor, calls: Sequence[tuple[LayerCall, GradientEdge]], *, retain_graph: bool = False
-) -> list[tuple[LayerCall, torch.Tensor]]:
+    loss: torch.Tensor, calls: Sequence[tuple[NotedCall, GradientEdge]], *, retain_graph: bool = False
+) -> list[tuple[NotedCall, torch.Tensor]]:
     """A backward pass that computes no gradients of weights."""
     edges = [edge for _, edge in calls]
     found = torch.autograd.grad(loss, edges, retain_graph=retain_graph, allow_unused=True) if calls else ()
