@@ -8,6 +8,8 @@ from collections.abc import Iterable
 def ranges(ranks: Iterable[int]) -> str:
     """The ranks as runs of equal steps, the steps of 1 left out."""
     ordered, parts, done = sorted(set(ranks)), [], 0
+    if len(ordered) > 1 and ordered[-1] - ordered[0] == len(ordered) - 1:  # most are, and may be long
+        return f"{ordered[0]}-{ordered[-1]}"
     while done < len(ordered):
         run = _run_from(ordered, done)
         done += len(run)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -35,14 +34,23 @@ class Topology:
     @cached_property
     def smallest_node(self) -> int:
         """Number of ranks on the node with the fewest."""
-        return min(Counter(self.nodes).values())
+        return min(map(len, self._ranks.values()))
+
+    @property
+    def largest_node(self) -> int:
+        """Number of ranks on the node with the most."""
+        return max(map(len, self._ranks.values()))
+
+    @cached_property  # callers ask for every rank
+    def _ranks(self) -> dict[int, list[int]]:
+        ranks: dict[int, list[int]] = {}
+        for rank, node in enumerate(self.nodes):
+            ranks.setdefault(node, []).append(rank)
+        return ranks
 
     def ranks_on(self, node: int) -> list[int]:
         """The ranks of a node, in order."""
-        ranks = [-1]
-        for _ in range(self.nodes.count(node)):  # no loop in Python over all ranks
-            ranks.append(self.nodes.index(node, ranks[-1] + 1))
-        return ranks[1:]
+        return [*self._ranks.get(node, ())]
 
     def local_rank(self, rank: int) -> int:
         """The position of `rank` among the ranks of its node, from 0."""
@@ -50,7 +58,7 @@ class Topology:
 
     def local_size(self, rank: int) -> int:
         """Number of ranks on the node of `rank`."""
-        return self.nodes.count(self.nodes[rank])
+        return len(self._ranks[self.nodes[rank]])
 
     def domains_on(self, node: int) -> list[list[int]]:
         """The local ranks of each NUMA domain of a node, in order, domains by their lowest rank.

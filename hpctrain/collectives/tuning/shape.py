@@ -25,7 +25,7 @@ class Shape:
     @classmethod
     def of(cls, topology: Topology, crowded: bool) -> Shape:
         """The shape for ranks placed like this."""
-        return cls(topology.num_nodes, max(map(topology.nodes.count, topology.nodes)), crowded)
+        return cls(topology.num_nodes, topology.largest_node, crowded)
 
     def __str__(self) -> str:
         ranks = f"{self.ranks_per_node} rank{'s' if self.ranks_per_node > 1 else ''}"
