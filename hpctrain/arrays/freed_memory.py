@@ -6,12 +6,14 @@ import ctypes
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from weakref import WeakSet
 
 # Names and values are those of glibc's malloc.h.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4
 _DEFAULT_MMAP_MAX = 65536
 
 _returning: list[bool] = []  # not empty inside of `returning_freed_memory`
+_owners: WeakSet[object] = WeakSet()  # of `return_freed_memory_for`
 
 
 def keep_freed_memory() -> None:
@@ -20,6 +22,8 @@ def keep_freed_memory() -> None:
     Every step frees its large arrays and allocates the same sizes again. Returning, allocating and clearing all these
     pages takes a tenth of a step and more.
     """
+    if _returning or _owners:
+        return
     with suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_MAX, 0)
@@ -34,17 +38,26 @@ def returning_freed_memory() -> Iterator[None]:
     It is for phases with large temporary arrays: small arrays allocated between them would otherwise prevent the
     release of their memory. Of nested contexts the outermost counts.
     """
-    with suppress(OSError, AttributeError):
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_MMAP_MAX, _DEFAULT_MMAP_MAX)
-        mallopt(_M_MMAP_THRESHOLD, 2**20)
+    _map_large_arrays()
     _returning.append(True)
     try:
         yield
     finally:
         _returning.pop()
-        if not _returning:
-            keep_freed_memory()
+        keep_freed_memory()
+
+
+def return_freed_memory_for(owner: object) -> None:
+    """Like `returning_freed_memory`, for as long as this object lives."""
+    _owners.add(owner)
+    _map_large_arrays()
+
+
+def _map_large_arrays() -> None:
+    with suppress(OSError, AttributeError):
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_MAX, _DEFAULT_MMAP_MAX)
+        mallopt(_M_MMAP_THRESHOLD, 2**20)
 
 
 def give_back_freed_memory() -> None:

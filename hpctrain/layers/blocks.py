@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from math import prod
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.parts import read_part
 from hpctrain.errors import ModelError
 from hpctrain.layers.branches import parts_by_name
@@ -112,7 +114,8 @@ class LayerBlocks:
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
         """Allocates only these blocks, and a block whose weights they use."""
-        return self._build(self._axes, chunks, defers=self._sharded)
+        with returning_freed_memory() if self._sharded else nullcontext():
+            return self._build(self._axes, chunks, defers=self._sharded)
 
     def free_others(self, stage: Stage) -> None:
         """Does nothing: they were never created."""

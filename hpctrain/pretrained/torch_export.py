@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.library import dtype_name
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import encode_tensors
@@ -53,6 +54,7 @@ def export_pretrained(checkpoint: Checkpoint, folder: Path, *, adapter: bool, em
     return f"{what}, and its {'image processor' if task.reads_images else 'tokenizer'}"
 
 
+@returning_freed_memory()
 def _save_merged(model: Any, folder: Path) -> None:
     """Like `merge_and_unload` and `save_pretrained`, which need all weights in memory."""
     from transformers.core_model_loading import revert_weight_conversion

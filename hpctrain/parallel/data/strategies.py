@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from hpctrain.arrays.freed_memory import return_freed_memory_for
 from hpctrain.collectives.device.transport import DeviceTransport
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
@@ -76,6 +77,9 @@ from hpctrain.parallel.trainable import one_or_more
 if TYPE_CHECKING:
     from hpctrain.layout.mixing import Mixing
     from hpctrain.parallel.data.weight_sync.local_steps import Anchor
+
+# Small arrays cut up the memory of freed buckets, so a heap that keeps it may grow to the size of the whole model.
+_MOST_FRAGMENTED_BYTES = 64 * 2**20
 
 
 @dataclass(frozen=True)
@@ -286,7 +290,10 @@ def _gathered_in_passes(inputs: StrategyInputs, shards: DisjointPartition) -> Co
         if transport
         else ReduceScatterBetweenGathers(group, shards)
     )
-    return Components(shards, gradients, TorchWeightsOnDemand(group, shards, transport, gradients.largest))
+    weights = TorchWeightsOnDemand(group, shards, transport, gradients.largest)
+    if sum(parameter.nbytes for parameter in inputs.model.parameters()) > _MOST_FRAGMENTED_BYTES:
+        return_freed_memory_for(weights)
+    return Components(shards, gradients, weights)
 
 
 def _weights_for_step(

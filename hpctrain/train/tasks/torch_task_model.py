@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job, Optimizer
 from hpctrain.models.model_size import SizeCheck
@@ -72,7 +73,13 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
     """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
     has_step = overrides(task, "step")
     dense = DenseStandIns() if without_memory(module) else nullcontext()
-    with standing_in(module), dense, evaluation_mode(module), torch.set_grad_enabled(has_step):
+    with (
+        returning_freed_memory(),
+        standing_in(module),
+        dense,
+        evaluation_mode(module),
+        torch.set_grad_enabled(has_step),
+    ):
         outputs = task.step(module, example) if has_step else call_with(module, task.inputs(example))
         return LossTerms(task, upcast(outputs), example, 2)
 
