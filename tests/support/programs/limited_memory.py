@@ -1,9 +1,8 @@
 """Trains or exports models of 512 MiB, with little address space (`ulimit -v`) beyond that of Python and its libraries.
 
-Arguments: "whole" (without a limit), "stop", "continue" or "export"; then names of `ROOM`.
+Arguments: "whole" (without a limit), "stop", "continue" or "export"; then a name of `ROOM`.
 """
 
-import gc
 import resource
 import signal
 import sys
@@ -22,7 +21,7 @@ from hpctrain.train.trainer import Trainer  # noqa: E402
 
 ROOM = {"loop": 170, "pretrained": 170, "built-in": 256}  # MiB; the last one has gradients for all weights
 EXPORT_ROOM = 64
-action, *names = sys.argv[1:]
+action, model = sys.argv[1:]
 folder = Path("whole" if action == "whole" else "sharded")
 shard = "none" if action == "whole" else "parameters"
 
@@ -53,12 +52,9 @@ if action == "stop":
     fit_to_the_end = Trainer.fit
     Trainer.fit = lambda trainer: signal.raise_signal(signal.SIGUSR1) or fit_to_the_end(trainer)
 work = export if action == "export" else train
-for name in names:
-    work(name, "small")  # loads the libraries, and starts their threads
-used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-for name in names:
-    gc.collect()
-    if action != "whole":
-        room = EXPORT_ROOM if action == "export" else ROOM[name]
-        resource.setrlimit(resource.RLIMIT_AS, (used + room * 2**20, resource.RLIM_INFINITY))
-    work(name, "large")
+work(model, "small")  # loads the libraries, and starts their threads
+if action != "whole":
+    used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    room = EXPORT_ROOM if action == "export" else ROOM[model]
+    resource.setrlimit(resource.RLIMIT_AS, (used + room * 2**20, resource.RLIM_INFINITY))
+work(model, "large")

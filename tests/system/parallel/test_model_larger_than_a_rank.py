@@ -18,15 +18,10 @@ NAMES = "loop", "pretrained", "built-in"
 def test_results_are_those_of_one_process_without_a_limit(launch, repository, tmp_path):
     def run(action, ranks=0):
         launcher = ["-m", "hpctrain.local", "-n", str(ranks)] * bool(ranks)
-        command = (
-            sys.executable,
-            *launcher,
-            str(repository / "tests/support/programs/limited_memory.py"),
-            action,
-            *NAMES,
-        )
-        done = launch(*command, cwd=tmp_path, env={"PYTHONPATH": str(repository / "tests")}, timeout=900)
-        assert done.returncode == 0, done.stderr
+        command = sys.executable, *launcher, str(repository / "tests/support/programs/limited_memory.py"), action
+        for name in NAMES:
+            done = launch(*command, name, cwd=tmp_path, env={"PYTHONPATH": str(repository / "tests")}, timeout=900)
+            assert done.returncode == 0, done.stderr
 
     def summary(folder, name):
         return json.loads((tmp_path / folder / f"large-{name}" / "summary.json").read_text())
