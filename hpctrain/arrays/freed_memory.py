@@ -22,7 +22,7 @@ def keep_freed_memory() -> None:
     Every step frees its large arrays and allocates the same sizes again. Returning, allocating and clearing all these
     pages takes a tenth of a step and more.
     """
-    if _returning or _owners:
+    if _owners:
         return
     with suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
@@ -44,7 +44,8 @@ def returning_freed_memory() -> Iterator[None]:
         yield
     finally:
         _returning.pop()
-        keep_freed_memory()
+        if not _returning:
+            keep_freed_memory()
 
 
 def return_freed_memory_for(owner: object) -> None:

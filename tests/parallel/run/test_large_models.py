@@ -72,8 +72,9 @@ def train(world, folder, *settings):
     return run_job(run_of(loaded.job, world), loaded)
 
 
-@pytest.mark.many_cases
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "frozen task")) for name in JOBS]
+)
 def test_a_rank_has_its_share_and_a_few_buckets(world, folder, monkeypatch, name):
     settings, num_arrays = JOBS[name]
     monkeypatch.setattr(strategies, "left_by_ulimit", lambda: 0)
