@@ -36,7 +36,8 @@ class MovingAverage:
         whole = [slice(0, len(bucket.weights)) for bucket in self._buckets]
         self._owned = whole if self._has_servers else trainable.owned
         of_all = [[*owned] for owned in zip(*self._group.comm.gather_objects([*self._owned]), strict=True)]
-        self._cuts = of_all if self._is_local else [*map(_disjoint, of_all)]  # for each bucket, that of each rank
+        keeps_all = self._is_local or plan.weight_sync.on_demand  # each shard group gathers from its own ranks
+        self._cuts = of_all if keeps_all else [*map(_disjoint, of_all)]  # for each bucket, that of each rank
         self._held = [cuts[self._group.rank] for cuts in self._cuts]
         self._averages: list[Any] | None = None
 

@@ -60,7 +60,7 @@ def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[floa
 
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch_init_recorder, "_SMALL_BYTES", 100)
+    monkeypatch.setattr(torch_init_recorder, "SMALL_BYTES", 100)
 
 
 @pytest.mark.mpi(min_size=2)

@@ -91,6 +91,14 @@ def test_a_rank_has_its_share_and_a_few_buckets(world, folder, monkeypatch, name
     assert loaded.weights_sha256 == sharded.weights_sha256 != ""
 
 
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=4)
+def test_each_shard_group_evaluates_the_whole_moving_average(world, folder):
+    settings = TASK, f"task.options={{width={WIDTH},depth=2,frozen=true}}", "training.ema=0.5", "training.max_steps=2"
+    sharded = train(world, folder / "run", *settings, SHARDED, f"parallel.shard_group={2 - world.group.size % 2}")
+    assert sharded.final == pytest.approx(train(world, folder / "whole", *settings).final, rel=1e-5)
+
+
 def made(group, *, frozen=True, **settings):
     torch.manual_seed(0)
     model = hpctrain.deferred_init(wide, WIDTH, 4, frozen) if group else wide(WIDTH, 4, frozen)
