@@ -68,7 +68,6 @@ setup(
             "fsspec",
             "hypothesis",
             "markdown-it-py",
-            "mkdocs-material",
             "model-signing>=1.1",
             "moto",
             "mypy",

@@ -28,11 +28,12 @@ TOPICS = {
     "Tasks and jobs": ["Task", "Callback", "fit", "load_job", "Job", "load_model"],
     "Distributing a model": [
         *("distribute", "consensus", "close", "gradient_norm", "uneven", "state_dict", "load_state_dict"),
-        *("deferred_init", "forward_backward", "predict", "replica", "Plan"),
+        *("deferred_init", "load_weights", "forward_backward", "predict", "replica", "Plan"),
     ],
     "Divided layers": [
         *("column", "row", "split", "divided", "replicated", "classes", "cross_entropy", "check_placements"),
     ],
+    "Private data": ["open_encrypted", "verify_signature"],
     "Ranks and collectives": ["init", "Group", "Op"],
 }
 OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast", "send", "recv", "barrier")
@@ -137,7 +138,7 @@ def _docstring(value: object) -> Iterator[str]:
 
 def commands() -> Iterator[str]:
     yield "# Commands"
-    yield "`hpctrain COMMAND` is the same as `python -m hpctrain.COMMAND`. These are the texts of `--help`."
+    yield "`hpctrain train` is the same as `python -m hpctrain.train`, and so on. These are the texts of `--help`."
     for command in _COMMANDS:
         shown = _help(command).partition("\n\nAll settings")[0]
         yield from (f"## {command}", f"```text\n{shown}\n```")
