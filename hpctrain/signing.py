@@ -50,7 +50,7 @@ def signer(private_key: Path) -> Callable[[Path], Path]:
 
     try:
         mode = private_key.stat().st_mode
-        config = signing.Config().use_elliptic_key_signer(private_key=private_key)
+        config = signing.Config().use_elliptic_key_signer(private_key=private_key)  # type: ignore[no-untyped-call]
     except OSError as error:
         raise SignatureError(f"the private key {private_key} cannot be read: {error.strerror}") from None
     except Exception:  # their texts may quote the file
@@ -63,7 +63,7 @@ def signer(private_key: Path) -> Callable[[Path], Path]:
         _check_exists(model)
         if private_key.resolve().is_relative_to(model.resolve()):
             raise SignatureError(f"the private key {private_key} would be passed on with {model}: move it elsewhere")
-        config.set_hashing_config(hashing.Config().set_ignored_paths(paths=[_IN_FOLDER, _NOT_PASSED_ON]))
+        config.set_hashing_config(hashing.Config().set_ignored_paths(paths=[_IN_FOLDER, _NOT_PASSED_ON]))  # type: ignore[no-untyped-call]
         try:
             config.sign(model.resolve(), signature_of(model))
         except (OSError, ValueError) as error:
@@ -83,7 +83,7 @@ def verify_signature(model: str | Path, public_key: str | Path) -> None:
 
     model, public_key = Path(model).expanduser(), Path(public_key).expanduser()
     try:
-        config = verifying.Config().use_elliptic_key_verifier(public_key=public_key)
+        config = verifying.Config().use_elliptic_key_verifier(public_key=public_key)  # type: ignore[no-untyped-call]
     except OSError as error:
         raise SignatureError(f"the public key {public_key} cannot be read: {error.strerror}") from None
     except Exception:

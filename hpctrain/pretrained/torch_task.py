@@ -177,7 +177,7 @@ class PretrainedTask(Task):
             rows = np.sort(order[num_test:]), np.sort(order[:num_test])
         else:
             rows = hold_out(len(train), fraction, seed)
-        return Subset(train, rows[0]), Subset(test, rows[1])
+        return Subset(train, rows[0]), Subset(test, rows[1])  # type: ignore[arg-type]
 
 
 class Classifier(PretrainedTask):

@@ -28,6 +28,9 @@ class PrivacyBudget:
         batch_size: the expected one, from `set_sampling` on.
     """
 
+    batch_size: int
+    _num_samples: int
+
     def __init__(
         self,
         settings: Privacy,

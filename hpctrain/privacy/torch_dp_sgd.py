@@ -203,7 +203,7 @@ class DpSgd:
         result: torch.Tensor = _with_gradients(value.detach(), partial(self._of_losses, losses), self._trained())
         return result
 
-    @torch.enable_grad()  # type: ignore[no-untyped-call]
+    @torch.enable_grad()
     def _of_losses(self, losses: torch.Tensor, factor: torch.Tensor) -> list[torch.Tensor]:
         if factor != 1:  # it might depend on the samples
             raise ModelError(

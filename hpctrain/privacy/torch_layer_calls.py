@@ -57,7 +57,7 @@ def _note_call(layer: torch.nn.Module, args: tuple[Any, ...], kwargs: Mapping[st
     if made.grad_fn and made is not inputs and made is not inputs._base:
         source = get_gradient_edge(inputs).node if inputs.requires_grad else None
         call = NotedCall(layer, inputs.detach(), inputs._version, source, output.shape, made.output_nr)
-        made.grad_fn.metadata[_NOTE] = call
+        made.grad_fn.metadata[_NOTE] = call  # type: ignore[index]  # a property
 
 
 def layer_calls(

@@ -53,8 +53,9 @@ def _tcp_store(comm: Communicator, num_nodes: int) -> Store:
     server, addresses = None, []
     if comm.rank == 0 and num_nodes == 1:
         listener = socket.create_server(("127.0.0.1", 0))
-        addresses = [listener.getsockname()]
-        server = TCPStore(*addresses[0], is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+        host, port = listener.getsockname()
+        addresses = [(host, port)]
+        server = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
     elif comm.rank == 0:
         server = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
         addresses = [(address, server.port) for address in _addresses()]
