@@ -165,10 +165,11 @@ def test_where_nothing_can_be_written_it_says_so(tmp_path: Path) -> None:
 
 def test_a_forked_process_does_not_keep_the_lock(tmp_path: Path) -> None:
     context = multiprocessing.get_context("fork")
-    is_over = context.Event()
-    child = context.Process(target=is_over.wait, args=(60,))
+    has_begun, is_over = context.Event(), context.Event()
+    child = context.Process(target=lambda: (has_begun.set(), is_over.wait(60)))
     with hold(tmp_path, "wait"):
         child.start()
+        assert has_begun.wait(60)  # it lets go when it first runs
     try:
         with hold(tmp_path, "wait"):
             assert child.is_alive()

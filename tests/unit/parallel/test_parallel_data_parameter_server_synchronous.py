@@ -26,7 +26,9 @@ def group_of(comm: Any) -> Any:
     def all_reduce(notes: np.ndarray, _: object) -> None:
         notes[...] = sum(comm.gather_objects(notes.copy()))
 
-    return SimpleNamespace(comm=comm, rank=comm.rank, size=comm.size, traffic=TrafficCounter(), all_reduce=all_reduce)
+    return SimpleNamespace(
+        comm=comm, rank=comm.rank, size=comm.size, num_nodes=1, traffic=TrafficCounter(), all_reduce=all_reduce
+    )
 
 
 @pytest.mark.parametrize("keys", ["range", "hash"])
