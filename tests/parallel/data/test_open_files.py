@@ -46,6 +46,7 @@ def open_in_training(group: Group, num_buckets: int, strategy: dict[str, Any]) -
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_nodes", [1, 2])
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=STRATEGIES)
+@pytest.mark.many_cases
 def test_buckets_hold_no_files(group: Group, strategy: dict[str, Any], num_nodes: int) -> None:
     nodes = Group(SeveralNodes(group.comm, num_nodes))
     few, many = (open_in_training(nodes, num_buckets, strategy) for num_buckets in (2, NUM_BUCKETS))

@@ -182,6 +182,7 @@ def assert_same(found: Trained, expected: Trained) -> None:
 
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.many_cases
 def test_domain_with_tensor(group: Group, name: str) -> None:
     """Dropout has the masks of one process too."""
     case = CASES[name]

@@ -128,6 +128,7 @@ def test_in_single_precision_weights_differ_by_rounding_alone(group: Group, libr
     ids=lambda its: "".join(its.values()),
 )
 @pytest.mark.parametrize("model", [MLP, TIED], ids=["mlp", "tied"])
+@pytest.mark.many_cases
 def test_replicas_of_stages_may_lie_on_nodes_differently(
     group: Group, library: str, settings: dict[str, Any], model: Model
 ) -> None:
@@ -151,6 +152,7 @@ def test_replicas_of_stages_may_lie_on_nodes_differently(
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 @pytest.mark.parametrize("shard", SHARDS)
+@pytest.mark.many_cases
 def test_replicas_that_share_out_state_agree_once_a_step(group: Group, library: str, shard: str) -> None:
     """Gradients go to their owners, and weights come back, however many micro-batches there are."""
     sent = []

@@ -364,6 +364,7 @@ def test_classes_are_divided_also_for_a_metric(folder):
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("axis", ["pipeline", "tensor"])
+@pytest.mark.many_cases
 def test_weights_in_float64_are_allocated_after_the_division(folder, axis):
     class Wide(Words):
         def model(self):

@@ -91,6 +91,7 @@ def fit(task, folder, *settings):
 
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("axis", ["data", "pipeline", "tensor"])
+@pytest.mark.many_cases
 def test_a_forecast_changes_neither_the_task_nor_its_results(group, folder, axis):
     tasks, mesh = (Fit(), Fit()), f"parallel.{axis}={group.size}"
     weights, summary = fit(tasks[0], folder / "timed", mesh, "run.forecast=true")
@@ -112,6 +113,7 @@ def test_a_forecast_changes_neither_the_task_nor_its_results(group, folder, axis
     ],
     ids=["plain", "step", "hook", "batch norm", "adafactor"],
 )
+@pytest.mark.many_cases
 def test_auto_only_considers_what_the_task_can_do(group, folder, monkeypatch, make, stages, shards):
     choose, seen = choose_strategy.choose, []
 

@@ -239,6 +239,7 @@ def test_a_built_in_job_has_the_results_of_one_rank(world, on_ranks, folder, eng
 
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("setting", ["parallel.shard=parameters", "parallel.tensor=2", "parallel.pipeline=2"])
+@pytest.mark.many_cases
 def test_a_run_starts_from_a_file_with_a_new_head(group, folder, setting):
     torch.manual_seed(5)
     given = {name: tensor.bfloat16() for name, tensor in Net().state_dict().items() if name != "head.weight"}

@@ -35,6 +35,7 @@ class MultiQuery(torch.nn.Module):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.many_cases
 def test_a_missing_sum_does_not_pass_for_rounding(group: Group, dtype: torch.dtype) -> None:
     torch.manual_seed(0)
     model = MultiQuery().to(dtype)

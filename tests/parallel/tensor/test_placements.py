@@ -212,6 +212,7 @@ def test_dropout_drops_the_same_when_it_is_computed_again(group: Group) -> None:
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("stops_at", ["optimizer", "gradients", "parameters"])
+@pytest.mark.many_cases
 def test_one_call_trains_on_data_and_tensor_axes(group: Group, stops_at: str) -> None:
     """With clipped gradients, and the state shared out over replicas too."""
 

@@ -193,6 +193,7 @@ def test_two_ranks_share_keys_and_values(group: Group, library: str, settings: d
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 @pytest.mark.parametrize("model", ["transformer", "tied"])
+@pytest.mark.many_cases
 def test_ranks_share_out_the_positions_between_layers(group: Group, library: str, model: str) -> None:
     """CuPy is the stand-in."""
     assert_trains_as_serial(group, library, model, {"sequence_parallel": True})
@@ -216,6 +217,7 @@ def test_on_a_gpu_they_do_too(group: Group, model: str) -> None:
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 @pytest.mark.parametrize("model", ["mlp", "multi_query", "tied"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
+@pytest.mark.many_cases
 def test_ranks_share_out_the_layers_of_a_stage(group: Group, library: str, model: str, schedule: str) -> None:
     """Also where a stage ends between two layers that have parts."""
     assert_trains_as_serial(group, library, model, {"pipeline": 2, "schedule": schedule})
@@ -226,6 +228,7 @@ def test_ranks_share_out_the_layers_of_a_stage(group: Group, library: str, model
 @pytest.mark.parametrize(
     "ways", [({"tensor": 0}, {}), ({}, {"tensor": 0}), ({"tensor": 0}, {"tensor": 0, "shard": "optimizer"})], ids=str
 )
+@pytest.mark.many_cases
 def test_a_checkpoint_goes_on_with_any_parts(
     group: Group, tmp_path: Path, library: str, ways: tuple[dict[str, Any], dict[str, Any]]
 ) -> None:

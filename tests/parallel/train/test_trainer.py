@@ -347,6 +347,7 @@ def of_images(num_outputs: int) -> Any:
 
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("setting", ["training.accumulate=2", "parallel.tensor=2", "parallel.pipeline=2"])
+@pytest.mark.many_cases
 def test_ranks_split_the_images_of_a_model_of_ones_own(
     world: World, repository: Path, tmp_path: Path, setting: str
 ) -> None:

@@ -38,6 +38,7 @@ def train(launch: Callable, run_dir: Path, *settings: str, ranks: int = 2) -> Fi
     return launch("python", "-m", "hpctrain.train", f"run.dir={run_dir}", *JOB, *settings, ranks=ranks)
 
 
+@pytest.mark.slow
 def test_ten_steps_equal_five_and_five(train_all: Callable, tmp_path: Path) -> None:
     """With every engine and optimizer that keeps state. Later tests go on in processes of their own.
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from support.launches import Finished
 
 STUDY = (sys.executable, "-m", "hpctrain.study")
@@ -51,6 +52,7 @@ def test_a_study_runs_and_is_graded(launch: Callable[..., Finished], tmp_path: P
     assert "median error" in graded.stdout
 
 
+@pytest.mark.slow
 def test_a_study_runs_as_slurm_jobs(
     launch: Callable[..., Finished], cluster: dict[str, str], repository: Path, tmp_path: Path
 ) -> None:

@@ -11,9 +11,12 @@ from collections.abc import Callable
 from difflib import ndiff
 from pathlib import Path
 
+import pytest
+
 LOOPS = {"from_bluefog": "gossip_loop", "from_deepspeed": "sharded_loop", "from_mpi4py": "distributed_loop"}
 
 
+@pytest.mark.slow
 def test_the_loops_learn_the_same(launch: Callable, repository: Path, tmp_path: Path) -> None:
     """Two ranks are all neighbours of each other, so gossip averages all weights."""
     for page, loop in LOOPS.items():

@@ -37,6 +37,7 @@ def on_hosts(hosts: None, is_mpi_wheel: bool, launch: Callable, repository: Path
     return run
 
 
+@pytest.mark.slow
 def test_ranks_that_wait_leave_their_cores_to_other_hosts(on_hosts: Callable, tmp_path: Path) -> None:
     """Torch with gradients that travel while backward runs: a rank waits for others in every way that there is."""
     settings = f"run.dir={tmp_path}/run", "training.max_steps=20", "run.curves=false"

@@ -65,7 +65,8 @@ def test_the_same_bits_as_with_mpi(launch: Callable, no_mpi: dict[str, str], tmp
     assert "local shared memory" in local.stdout
 
 
-@pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 3])
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.slow
 def test_the_parallel_tests_pass(launch: Callable, no_mpi: dict[str, str], ranks: int) -> None:
     """Some of them; `make test-parallel` runs all."""
     tests = ("-m", "pytest", "-q", "tests/parallel/collectives/test_group.py", "--ranks", str(ranks))

@@ -127,6 +127,7 @@ def test_make_train_is_the_main_job(launch: Callable, repository: Path) -> None:
     assert done.stdout.rstrip().endswith("mpirun -n 8 python -m hpctrain.train")
 
 
+@pytest.mark.slow
 def test_the_loops_on_all_ranks_learn_what_the_plain_one_learns(
     launch: Callable, repository: Path, tmp_path: Path
 ) -> None:

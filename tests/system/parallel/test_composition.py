@@ -130,6 +130,7 @@ def test_strategies_that_mean_the_same_step_come_to_the_same_loss(train: Callabl
     assert losses == pytest.approx([losses[0]] * len(losses), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path) -> None:
     runs = []
     for name, overrides in (ALONE | CONTINUED).items():

@@ -62,6 +62,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_two_of_three_ranks_train(launch: Callable, tmp_path: Path) -> None:
     (tmp_path / "coupled.py").write_text(SCRIPT)
     done = launch("python", str(tmp_path / "coupled.py"), ranks=3, timeout=180)

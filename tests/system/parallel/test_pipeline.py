@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 JOB = (
     "model.kind=mlp",
     "model.engine=numpy",
@@ -40,6 +42,7 @@ def test_a_run_in_stages_shows_its_mesh_and_how_long_they_wait(launch: Callable,
     assert "6/6" in watched.stdout
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_page_work(launch: Callable, repository: Path, tmp_path: Path) -> None:
     page = (repository / "docs" / "howto" / "pipeline.md").read_text()
     commands = [line for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]

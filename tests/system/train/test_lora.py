@@ -12,6 +12,7 @@ pytest.importorskip("transformers")
 pytest.importorskip("peft")
 
 
+@pytest.mark.slow
 def test_adapters_and_merged_models_are_those_of_one_process(
     launch: Callable, repository: Path, tmp_path: Path
 ) -> None:

@@ -67,6 +67,7 @@ def test_what_ranks_share_they_hold_once(memory: Callable[..., float], engine: s
     ],
     ids=str,
 )
+@pytest.mark.slow
 def test_ranks_train_together_what_one_cannot_hold(
     launch: Callable, repository: Path, tmp_path: Path, mesh: dict[str, int]
 ) -> None:
