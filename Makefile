@@ -113,13 +113,15 @@ test-oldest test-newest test-system-mpi: test-%: .venv-%/.ready
 test-gpu: $(GPU_READY)  ## the tests that need an NVIDIA GPU: GPU_PYTHON=python3 GPU_EXTRAS=mpi,torch,cupy-cuda13x
 	$(IN_GPU_VENV) python -m pytest -rs -m gpu tests/gpu
 
-check: $(TEST_READY)  ## style, types, architecture rules
+check: $(TEST_READY)  ## style, types, architecture rules, the site and its links
 	$(IN_VENV) ruff check .
 	$(IN_VENV) ruff format --check .
+	$(IN_VENV) mkdocs build
 	$(IN_VENV) $(call SIDE_BY_SIDE,mypy --num-workers 2,python -m pytest tests/architecture)
 
-docs: $(TEST_READY)  ## write the generated pages of docs/reference
+docs: $(TEST_READY)  ## write the generated pages, and build the site in build/site
 	$(IN_VENV) python scripts/make_reference.py
+	$(IN_VENV) mkdocs build
 
 format: $(TEST_READY)  ## correct the style, where this is automatic
 	$(IN_VENV) ruff check --fix .

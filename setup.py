@@ -68,6 +68,7 @@ setup(
             "fsspec",
             "hypothesis",
             "markdown-it-py",
+            "mkdocs-material",
             "model-signing>=1.1",
             "moto",
             "mypy",

@@ -1,0 +1,44 @@
+site_name: hpctrain
+site_description: Deep-learning training across the ranks of an MPI job, with nothing to compile
+site_dir: build/site
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# The site loads nothing from other hosts, and opens from a folder: many clusters have no way out.
+use_directory_urls: false
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections, navigation.footer]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+extra_css: [site.css]
+hooks: [scripts/site_hooks.py]
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+nav:
+  - Start: [index.md, install.md, tutorial.md]
+  - Use: [jobs.md, data.md, tasks.md, own_loop.md, pitfalls.md, pretrained.md, output.md, checkpoints.md]
+  - Cluster: [slurm.md, failures.md, gpus.md, studies.md]
+  - Private data: [security.md, encryption.md, privacy.md]
+  - Scale: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
+  - Migrate: [from_torchrun.md, from_horovod.md]
+  - Look up: [performance.md, limits.md, compatibility.md, architecture.md, glossary.md]
+  - Reference:
+      - reference/settings.md
+      - reference/api.md
+      - reference/commands.md
+      - reference/combinations.md
+      - reference/meshes.md
+      - reference/habits.md
