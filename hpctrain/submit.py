@@ -44,7 +44,7 @@ A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own ar
 """
 _EPILOG = """\
 Exit codes: 0 submitted; 2 bad input, or refused by Slurm. With --follow: that of the job.
-See docs/howto/slurm.md."""
+See docs/slurm.md."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -35,7 +35,7 @@ newest checkpoint:
 """
 _EPILOG = """\
 Exit codes: 0 completed; 2 bad input, which is never retried; 75 stopped, or too few nodes are left; else given up.
-See docs/howto/failures.md."""
+See docs/failures.md."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

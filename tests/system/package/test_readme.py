@@ -1,9 +1,7 @@
-"""README and the pages for your own code do what they say: commands work as printed, and the loops learn the same.
+"""README and the manual do what they say: commands work as printed, and the loops learn the same.
 
 Blocks that a page marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
-repository, only a table like the one that README speaks of. Three things make README quick: each training
-gets `training.max_steps=3` appended, `model.engine=numpy` as well unless it is a task, and only the one that goes on,
-whose files are looked at, draws curves.
+repository. Only README's job is changed, to be quick: three steps with NumPy. The tutorial runs all of it.
 """
 
 from __future__ import annotations
@@ -18,35 +16,23 @@ import pytest
 
 RUNNABLE = re.compile(r"^```(sh|console) runnable\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SECONDS = 120.0  # for one command, on a very busy machine
-
-
-@pytest.fixture
-def readme(repository: Path) -> str:
-    return (repository / "README.md").read_text()
-
-
-@pytest.fixture
-def folder(tmp_path: Path, readme: str) -> Path:
-    """What a person has who reads README: files of their own."""
-    (job,) = re.findall(r"```toml\n(.*?)```", readme, re.DOTALL)
-    (tmp_path / "houses.toml").write_text(job)
-    rows = [f"{rooms},{area},{1000 * area + 500 * rooms}.5" for rooms in range(1, 8) for area in range(30, 120, 7)]
-    (tmp_path / "houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
-    return tmp_path
+ROOT = Path(__file__).parents[3]
+TUTORIAL = ROOT / "docs" / "tutorial.md"
+OTHER_PAGES = [
+    pytest.param(page, id=page.stem, marks=() if page.stem == "collectives" else pytest.mark.slow)
+    for page in sorted((ROOT / "docs").rglob("*.md"))
+    if page != TUTORIAL and RUNNABLE.search(page.read_text())
+]
 
 
 def shortened(command: str) -> str:
-    if "hpctrain.train" not in command or "--help" in command:
-        return command
-    engine = "" if "task" in command else " model.engine=numpy"
-    curves = "" if "run.resume" in command else " run.curves=false"
-    return f"{command} training.max_steps=3{engine}{curves}"
+    return f"{command} training.max_steps=3 model.engine=numpy" if "hpctrain.train" in command else command
 
 
-def commands(readme: str) -> list[tuple[str, str]]:
-    """Each command that can be run, and the output that README shows for it, if any."""
+def commands(page: str) -> list[tuple[str, str]]:
+    """Each command that can be run, and the output that the page shows for it, if any."""
     found = []
-    for kind, text in RUNNABLE.findall(readme):
+    for kind, text in RUNNABLE.findall(page):
         if kind == "console":
             found += re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", text, re.MULTILINE)
         else:
@@ -78,26 +64,38 @@ def run_commands(launch: Callable, page: str, folder: Path, change: Callable[[st
     return printed
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "collectives",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("run", "task", "own_loop", "own_model", "examples")),
-    ],
-)
-def test_the_commands_of_a_page_work(launch: Callable, repository: Path, tmp_path: Path, name: str) -> None:
-    assert len(run_commands(launch, (repository / "docs" / "howto" / f"{name}.md").read_text(), tmp_path)) >= 2
+@pytest.mark.parametrize("page", OTHER_PAGES)
+def test_the_commands_of_a_page_work(launch: Callable, tmp_path: Path, page: Path) -> None:
+    assert run_commands(launch, page.read_text(), tmp_path)
 
 
-def test_the_commands_work_as_printed(launch: Callable, repository: Path, folder: Path, readme: str) -> None:
-    printed = run_commands(launch, readme, folder, shortened)
-    assert_the_first_screen_is_of_today(readme, next(output for output in printed if "  digits_cnn\n" in output))
-    assert_the_run_directory_is_documented(folder / "runs" / "digits_cnn" / "latest", repository)
+def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_path: Path) -> None:
+    main_job, *_ = run_commands(launch, (repository / "README.md").read_text(), tmp_path, shortened)
+    assert_the_tutorial_shows(main_job)
+    assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
 
 
-def assert_the_first_screen_is_of_today(readme: str, printed: str) -> None:
-    shown = readme.split("```")[1]
-    assert shown.startswith("console\n$ make train\n")
+@pytest.mark.slow
+def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path) -> None:
+    page = TUTORIAL.read_text()
+    (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "houses.toml").write_text(job)
+    rows = [f"{rooms},{area},{1000 * area + 500 * rooms}.5" for rooms in range(1, 8) for area in range(30, 120, 7)]
+    (tmp_path / "houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
+    printed = run_commands(launch, page, tmp_path)
+
+    def outputs(words: str) -> list[str]:
+        return [output for (command, _), output in zip(commands(page), printed, strict=True) if words in command]
+
+    (price,) = outputs("predict([[3, 80]])")
+    assert float(price.strip("[]\n")) == pytest.approx(81_500, rel=0.05)
+    replicas, stages = (re.findall(r"test loss +([\d.]+)", output)[-1] for output in outputs("train rain.toml"))
+    assert float(stages) == pytest.approx(float(replicas), abs=2e-4)  # they are printed with four decimals
+    assert (tmp_path / "scaling" / "report.html").exists()
+
+
+def assert_the_tutorial_shows(printed: str) -> None:
+    (shown,) = re.findall(r"```text\n(.*?)```", TUTORIAL.read_text(), re.DOTALL)
     header, *_, closing = shown.split("\n\n")
     assert labels(header) == labels(printed.split("\n\n")[0])
     assert set(labels(closing)) < set(labels(printed))
