@@ -1,6 +1,6 @@
 """Which meshes of ranks train as one process does, with which schedule and which state sharded? All are tried.
 
-A run with all world sizes replaces docs/howto/compositions.md. It takes minutes, and says nothing of speed.
+A run with all world sizes replaces docs/reference/meshes.md. It takes minutes, and says nothing of speed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmarks.harness.result_files import (
     command_line,
 )
 
-PAGE = ROOT / "docs" / "howto" / "compositions.md"
+PAGE = ROOT / "docs" / "reference" / "meshes.md"
 RANKS = [1, 2, 4, 6, 8]
 LONGEST_SECONDS = 3600.0  # of one world: what takes longer hangs
 TEXT = """\

@@ -1,7 +1,7 @@
 """Which settings can be combined, and why others cannot.
 
 `strategies.py` has the rules of each strategy, and `composition_of_models.py` those of models that are divided among
-ranks. The table in docs/howto/strategies.md is generated from all of them, and a test tries every cell of it.
+ranks. docs/reference/combinations.md is generated from all of them, and a test tries every cell of it.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ def forward_backward(
         loss_fn: returns the loss of each sample, (n,), or their sum, e.g. `partial(cross_entropy, reduction="sum")`.
             It gets each sample once, on the last stage, and there on every rank that has a part of the layers. If it
             computes the loss with Python numbers that may depend on the samples, the check that it is a sum may need
-            further calls; see docs/howto/forward_backward.md.
+            further calls; see docs/pipeline.md.
         inputs: (n, ...), the part of this replica, the same on all its stages; see `replica`. If the batch is divided
             as shown there, dropout in stages is the same on every mesh. For a model with several arguments, pass a
             tuple, or a dict by their names.

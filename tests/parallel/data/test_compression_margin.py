@@ -1,4 +1,4 @@
-"""What compression costs of what is learned: no more than docs/howto/compression.md states.
+"""What compression costs of what is learned: no more than docs/slow_networks.md states.
 
 Whole jobs are trained, with and without: jobs/digits_cnn.toml as it is, and jobs/stdlib_gpt.toml cut down to some
 seconds. Their own layers compute them, on NumPy.
@@ -64,7 +64,7 @@ def compressed_by(contender: str) -> str:
 
 def stated_margin(repository: Path, contender: str, column: int) -> float:
     """From the last columns of the page's table."""
-    _, page = (repository / "docs" / "howto" / "compression.md").read_text().split("\n## What it costs in accuracy\n")
+    _, page = (repository / "docs" / "slow_networks.md").read_text().split("\n### What it costs in accuracy\n")
     (row,) = re.findall(rf"^\| {re.escape(contender)} \|(.*)\|$", page, re.MULTILINE)
     return float(row.split("|")[column])
 

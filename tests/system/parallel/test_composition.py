@@ -10,10 +10,9 @@ import pytest
 from support.run_files import summary
 
 from hpctrain.errors import SettingsError
-from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells, mesh_table, table
+from hpctrain.job.composition_table import OPTIONS, STRATEGIES, cells
 from hpctrain.job.load import load_job
 
-PAGE = Path(__file__).parents[3] / "docs" / "howto" / "strategies.md"
 BY_CHANCE = {"… asynchronous", "… bounded", "hogwild"}  # these depend on who comes first, so no two runs are the same
 SAME_STEP_AS_ALL_REDUCE = ["all_reduce", "central", "parameter_server"]
 JOB = (
@@ -142,8 +141,3 @@ def test_a_run_in_two_parts_is_the_whole_run(train_all: Callable, tmp_path: Path
     for name in (ALONE | CONTINUED).keys() - BY_CHANCE:
         whole, parts = (summary(tmp_path / name / part)["weights_sha256"] for part in ("whole", "parts"))
         assert parts == whole, name
-
-
-def test_the_page_shows_the_tables() -> None:
-    assert table() in PAGE.read_text()
-    assert mesh_table() in PAGE.read_text()

@@ -44,7 +44,7 @@ def test_a_run_in_stages_shows_its_mesh_and_how_long_they_wait(launch: Callable,
 
 @pytest.mark.slow
 def test_the_commands_of_the_page_work(launch: Callable, repository: Path, tmp_path: Path) -> None:
-    page = (repository / "docs" / "howto" / "pipeline.md").read_text()
+    page = (repository / "docs" / "pipeline.md").read_text()
     commands = [line for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) for line in block.splitlines()]
     commands.remove(new := "hpctrain new job pipeline_gpt")
     assert launch(*new.split(), cwd=tmp_path).returncode == 0

@@ -13,7 +13,7 @@ from hpctrain.schedules.lower import lower
 from hpctrain.schedules.simulate import Simulation, Times, peak_activations
 
 STAGES, MICRO_BATCHES = 4, 8
-PAGE = (Path(__file__).parents[3] / "docs" / "howto" / "pipeline.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "pipeline.md").read_text()
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
