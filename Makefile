@@ -58,7 +58,7 @@ test: test-unit test-parallel test-emulated test-system  ## all tests that a cha
 SIDE_BY_SIDE = sh -c '$(1) & $(2); ended=$$?; wait $$! && exit $$ended'
 
 SLOWEST := --durations 25
-# What make test leaves to make test-all; CONTRIBUTING.md lists it.
+# What make test leaves to make test-all.
 FEWER_EXAMPLES := --hypothesis-profile few
 FEWER_CASES := --share-out -m "not gpu and not slow"
 FEWER_LAUNCHES := -m "not gpu and not slow"
@@ -121,6 +121,7 @@ check: $(TEST_READY)  ## style, types, architecture rules, the site and its link
 
 docs: $(TEST_READY)  ## write the generated pages, and build the site in build/site
 	$(IN_VENV) python scripts/make_reference.py
+	$(IN_VENV) python -m scripts.make_performance
 	$(IN_VENV) mkdocs build
 
 format: $(TEST_READY)  ## correct the style, where this is automatic

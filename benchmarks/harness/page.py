@@ -9,7 +9,7 @@ from benchmarks.harness.summary import Row, Spread
 Table = Sequence[Sequence[str]]  # the header first; every line as long as the header
 Columns = Mapping[str, Callable[[Row], str]]  # title -> what is computed from a row
 
-_SCALES = {"us": 1e6, "ms": 1e3, "s": 1.0, "MiB": 2**-20}
+SCALES = {"us": 1e6, "ms": 1e3, "s": 1.0, "MiB": 2**-20}
 
 
 def tabulate(rows: Sequence[Row], comparisons: Sequence[str], unit: str, columns: Columns) -> Table:
@@ -27,7 +27,7 @@ def overview(rows: Sequence[Row], unit: str) -> Table:
         cases.setdefault(tuple(map(str, row.case.values())), {})[row.contender] = row
     lines = []
     for case, found in cases.items():
-        medians = [digits(found[name].value.median * _SCALES[unit]) if name in found else "" for name in contenders]
+        medians = [digits(found[name].value.median * SCALES[unit]) if name in found else "" for name in contenders]
         places = {row.place: name for name, row in found.items()}
         lines.append([*case, *medians, places.get("best", ""), places.get("worst", "")])
     return _without_empty_columns([[*rows[0].case, *contenders, "best", "worst"], *lines])
@@ -73,7 +73,7 @@ def _without_empty_columns(table: Table) -> Table:
 
 def _line(row: Row, comparisons: Sequence[str], unit: str, columns: Columns) -> list[str]:
     ratios = [_ratio(row.ratios.get(title)) for title in comparisons]
-    middle, low, high = (digits(_SCALES[unit] * value) for value in (row.value.median, row.value.low, row.value.high))
+    middle, low, high = (digits(SCALES[unit] * value) for value in (row.value.median, row.value.low, row.value.high))
     computed = [compute(row) for compute in columns.values()]
     return [*map(str, row.case.values()), row.contender, middle, f"{low} to {high}", *computed, *ratios, row.place]
 
