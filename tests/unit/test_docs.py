@@ -117,6 +117,22 @@ def test_files_exist(page: Path) -> None:
             assert (ROOT / path).exists() or any(file.endswith(f"/{path}") for file in package), f"{page}: {path}"
 
 
+def test_pages_that_the_code_names_exist() -> None:
+    """In messages, comments, examples, jobs and templates."""
+    folders = ("hpctrain", "examples", "slurm", "scripts", "benchmarks", "tests")
+    suffixes = {".py", ".toml", ".md", ".sh", ".sbatch", ".def", ".html", ".j2", ".jinja", ".txt"}
+    files = [*ROOT.iterdir(), *(file for folder in folders for file in (ROOT / folder).rglob("*"))]
+    named = {
+        (str(file.relative_to(ROOT)), page, anchor)
+        for file in files
+        if file.suffix in suffixes or file.name == "Makefile"
+        for page, anchor in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text(errors="replace"))
+    }
+    assert any(file.startswith("hpctrain/") for file, _, _ in named)
+    assert not [(file, page) for file, page, _ in named if not (ROOT / page).exists()]
+    assert not [(file, page, anchor) for file, page, anchor in named if anchor and anchor not in anchors(ROOT / page)]
+
+
 def test_extras_are_those_of_the_package() -> None:
     keywords = (node for node in ast.walk(ast.parse((ROOT / "setup.py").read_text())) if isinstance(node, ast.keyword))
     known = next(ast.literal_eval(keyword.value) for keyword in keywords if keyword.arg == "extras_require")
@@ -145,7 +161,7 @@ def test_commands_need_no_checkout(page: Path) -> None:
     written = set(re.findall(r"hpctrain new (?:job|site|example) (\w+)", page.read_text()))
     packaged = {name for templates in KINDS.values() for name in templates.names()}
     assert written - {"NAME"} <= packaged
-    if page.name == "README.md" or "howto" in page.parts:
+    if page.name not in ("CONTRIBUTING.md", "CHANGELOG.md"):
         for text in fences(page, *COMMANDS):
             assert not re.findall(r"[ =](?:jobs/|examples[/.]|slurm/(?!test_cluster))\S+", text)
             assert set(re.findall(r" (\w+)\.(?:toml|py)\b", text)) & packaged <= written
