@@ -9,7 +9,7 @@ a tenth of a microsecond.
 
 Steps: 1, every rank polls all others. Each line has one writer, so no locks are needed. A waiting rank yields its core
 after a few polls, and sleeps after a millisecond. MPI's own barriers poll continuously: see
-`docs/decisions/waiting.md`.
+`docs/architecture.md`.
 
 If ranks share cores, polling takes time from other ranks. Then only the first rank may poll, do something for all, and
 release them (`lead`); the others only poll the first rank (`follow`). Steps: 2.

@@ -14,7 +14,8 @@ If an array is in memory that other ranks can open, it is summed in place, witho
     rank 1   [ a1 | b1 ]   b = b0 + b1 goes to both arrays
 
 Blocking calls use `all_reduce/node_shared.py` instead, whose shorter pieces need more barriers: there a barrier takes a
-microsecond, while here it may have to wait for the thread of another rank to wake up.
+microsecond, while here it may have to wait for the thread of another rank to wake up. Pieces of 1 MiB were
+slower, and those of 8 MiB no faster.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ tasks of the process: it polls these transfers, continues a task when its transf
 - A thread that waits for a task takes it over from the worker, so the sleep of the worker does not delay the result.
 - If MPI does not allow several threads, there is no worker thread: tasks continue whenever this rank waits.
 
-`docs/decisions/background.md` explains why there is one thread.
+`docs/architecture.md` explains why there is one thread.
 """
 
 from __future__ import annotations

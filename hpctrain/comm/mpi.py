@@ -457,7 +457,7 @@ class MpiCommunicator:
             yield from (joined[end - count : end] for count, end in zip(counts, accumulate(counts), strict=True))
 
     def shared_memory(self, num_bytes: int, purpose: str = "an array") -> list[np.ndarray]:
-        """Uses mapped files, not an MPI window; `docs/decisions/shared_memory.md` explains why."""
+        """Uses mapped files, not an MPI window; `docs/architecture.md` explains why."""
         return shared_segments(self, num_bytes, purpose)
 
     def window(self, num_bytes: int) -> MpiWindow:

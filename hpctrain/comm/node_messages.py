@@ -4,7 +4,8 @@
     receiver   computes ── waits for the short message ── copies the array out ── marks the slot as free
 
 MPI moves a long message only while both sides call it. If both sides compute, a thread must call it for them, and takes
-time from their computation: `docs/decisions/pipeline_messages.md`.
+time from their computation. Slots are allocated when none is free: a fixed ring would need the sizes at the start, and
+hold up a sender that runs ahead.
 """
 
 from __future__ import annotations

@@ -16,7 +16,9 @@ The exchanged numbers are bitwise the same on all ranks. The results computed fr
 different kinds round the last bit differently.
 
 Numbers of a payload: r (n + m) for each matrix, and all others. They may be sent in 16 bits. Rounding P only changes
-the basis, on all ranks alike; the errors of Q and of the other parameters go into the residual.
+the basis, on all ranks alike; the errors of Q and of the other parameters go into the residual. That is not the
+default, because the mean then depends on the number of senders. One all-reduce a step (P and Q in turns, or both from
+the previous bases) was rejected: a small GPT then needs more samples to reach the same loss.
 
 Vogels, Karimireddy and Jaggi 2019, "PowerSGD: practical low-rank gradient compression", algorithms 1 and 2, with one
 difference: the residual of a rank is the error of its own share, while theirs is the error of the mean. The sum over

@@ -5,7 +5,7 @@ which reaches other nodes on more file systems, and a `flock`, the only one that
 
 Some file systems have no locks, or keep them within a node, and no call tells which. So the file names its owner, who
 counts up a heartbeat in it: a job that gets the locks from an owner on another host first waits for that to stop.
-`docs/decisions/directory_lock.md` has the file systems.
+`docs/architecture.md` has the file systems.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ and one weight decay serve both.
 
 Unlike torch.optim.Muon this computes in the dtype of the weights, not in bfloat16: there the last bit of a gradient,
 which depends on how ranks divide the work, can change a step by some thousandths.
+
+One rank orthogonalises a divided matrix for all: on CPUs the products dominate, and each owner would repeat them.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 To support torch.compile, steps and some methods of torch's optimizers import the compiler, torch._dynamo, at their
 first call, even if nothing is compiled. That takes about as long as importing torch itself, and 72 MB on each rank.
+
+Only jobs do this, because a script may compile its optimizer. An empty module in place of the compiler would break a
+model that is compiled later.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Everything that only depends on the kind of a call is prepared once. Later calls look up their plan, write a line in the
 flight recorder, and call one function. Keep Python calls off this path: they dominate a short all-reduce.
+
+Finding plans by the identity of an array is no faster, and inlining the recorder saves less than a microsecond.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ every rank waits for something that another rank has not submitted, nothing coul
 on all ranks. Operations on GPUs are queued by the task of the rounds itself (`torch_stream.py`).
 
 Sergeev and Del Balso, "Horovod: fast and easy distributed deep learning in TensorFlow", arXiv:1802.05799 (2018), where
-rank 0 coordinates all others.
+rank 0 coordinates all others: that needs a second protocol, and saves messages that matter only with hundreds of ranks.
+A channel for each name would need no rounds, but could not detect different shapes, or serve ranks that have joined.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 DistributedDataParallel fills the same buckets in each step and passes them to `allreduce`. From the second time on they
 are summed in place, by `NodeCollectives`. Other tensors are not moved, because NumPy and other libraries may hold their
 address.
+
+Forcing `gradient_as_bucket_view=True` would save DDP's own copies too, but a gradient that a script keeps would change.
 """
 
 from __future__ import annotations

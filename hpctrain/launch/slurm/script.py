@@ -44,7 +44,12 @@ _IN_THIS_JOB = (
     "export SLURM_EXPORT_ENV=ALL",
     "unset SLURM_CLUSTERS",
 )
-# See docs/decisions/pmi2.md. libfabric's provider "sockets" is deprecated, but MPICH would prefer it to "tcp".
+# Slurm's pmi2 plugin reads 1024 bytes of a PMI-1 line, key included (`handle_pmi1_cmd`). MPICH sends 4096 bytes as its
+# UCX address, mostly leftovers of the heap, with runs of zeros shortened (`MPIDI_UCX_comm_addr_exchange`). So MPI_Init
+# fails now and then, with "value not properly terminated in client request" (Slurm 22.05.8, MPICH 5.0.2). UCX_TLS and a
+# second start do not cure it, and the wheel refuses MPIR_CVAR_PMI_VERSION=2. mpirun works with UCX, but its ranks
+# cannot save when Slurm preempts with only a GraceTime.
+# libfabric's provider "sockets" is deprecated, but MPICH would prefer it to "tcp".
 _SHORT_ADDRESSES = """\
 # Slurm's pmi2 plugin cuts lines after 1024 bytes. With UCX, unlike libfabric, MPICH may send longer ones.
 if [ "$SLURM_JOB_NUM_NODES" -gt 1 ] && [ -z "$MPIR_CVAR_CH4_NETMOD" ] &&

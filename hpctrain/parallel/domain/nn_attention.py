@@ -8,6 +8,9 @@ sequences with some heads, and they exchange back:
 
 Jacobs et al. 2023, "DeepSpeed Ulysses: system optimizations for enabling training of extreme long sequence transformer
 models", section 3.1.
+
+Ring attention would allow more ranks than heads. But its bytes per rank do not shrink with more ranks, it waits once
+per rank in each layer, and torch's CPU kernel has no public interface for its partial softmax.
 """
 
 from __future__ import annotations

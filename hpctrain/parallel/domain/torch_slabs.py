@@ -17,6 +17,9 @@ So the code of the module sees whole images. Tensors that it makes itself, such 
 whole on each rank, which takes its rows of them where they meet those of images.
 
 All ranks know the rows of all others, so they raise the same errors, and only send what is needed.
+
+Replacing layers would miss the functions that `forward` calls, and DTensor has halos only for some convolutions.
+Dividing columns too would shorten borders only from 16 ranks on, and give a rank up to eight neighbours.
 """
 
 from __future__ import annotations

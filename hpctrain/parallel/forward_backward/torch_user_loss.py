@@ -2,6 +2,10 @@
 
 Each call is recorded. A loss with new operations is tested by replays of the recording, which the user's code does not
 notice. Only if these fail, or cannot be trusted, is `loss_fn` itself called for the test: so a replay refuses nothing.
+
+This is a test, not a proof: a number computed outside of `loss_fn` looks like a constant. Simpler ways fail. A
+contrastive loss also has a value for each sample, and is 0 for a sample alone. One call for the global batch takes the
+memory that 1F1B saves. The autograd graph does not show which constants count samples, and an evaluation has none.
 """
 
 from __future__ import annotations

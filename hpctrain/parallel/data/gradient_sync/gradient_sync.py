@@ -22,7 +22,7 @@ NUM_CHANNELS = 4  # ranks that compute answer late; several channels keep the li
 # On four hosts with 100 Mbit/s, a step with 4 MB of gradients took 781 ms with one bucket, and 702 with 16.
 BUCKETS_IN_BACKWARD = 16
 BUCKETS_ON_DEVICE = 4  # three quarters of a small model are sent during backward, in few launches
-POLL_SECONDS = 1e-3  # of an all-reduce during backward, from which each poll takes time: docs/decisions/background.md
+POLL_SECONDS = 1e-3  # of an all-reduce during backward, from which each poll takes time
 
 
 class TemporaryBuffers(Protocol):

@@ -213,7 +213,7 @@ class CompressedNodeSharedGradients(CompressionErrors, HierarchicalNodeSharedGra
     """
 
     has_node_state = True
-    fewest_buckets = 2  # payloads are short, and each message takes processor time: see docs/decisions/compression.md
+    fewest_buckets = 2  # each short message takes processor time, but a single bucket would wait for all of backward
 
     def __init__(self, group: Group, slices: NodeSlices, settings: Parallel, seed: int) -> None:
         CompressionErrors.__init__(self, settings, seed)
