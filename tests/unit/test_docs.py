@@ -120,7 +120,7 @@ def test_files_exist(page: Path) -> None:
 def test_pages_that_the_code_names_exist() -> None:
     """In messages, comments, examples, jobs and templates."""
     folders = ("hpctrain", "examples", "slurm", "scripts", "benchmarks", "tests")
-    suffixes = {".py", ".toml", ".md", ".sh", ".sbatch", ".def", ".html", ".j2", ".jinja", ".txt"}
+    suffixes = {".py", ".toml", ".md", ".sh", ".sbatch", ".def", ".in", ".j2", ".txt"}
     files = [*ROOT.iterdir(), *(file for folder in folders for file in (ROOT / folder).rglob("*"))]
     named = {
         (str(file.relative_to(ROOT)), page, anchor)
