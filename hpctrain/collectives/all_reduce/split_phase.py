@@ -8,8 +8,6 @@ for ranks that have not reached the first one. Ranks synchronise with a split-ph
 barrier"). Between nodes the group's nonblocking all-reduce is used.
 
 Barriers: 1, for more than two ranks and long arrays 2. Bytes copied per rank: at most 2 n. Bytes sent within a node: 0.
-
-Long sums between nodes take a ring: on two or three ranks, Open MPI's MPI_Iallreduce sends everything to one and back.
 """
 
 from __future__ import annotations
