@@ -89,7 +89,7 @@ class UserScript:
             return ""
         return (
             f"{self.target} names neither hpctrain.Run nor hpctrain.fit. Unless a module that it imports does, it gets "
-            "no run directory, step limit or checkpoints, and ignores stop requests: see docs/howto/run.md"
+            "no run directory, step limit or checkpoints, and ignores stop requests: see docs/own_loop.md"
         )
 
     def check(self, *, has_this_python: bool) -> None:

@@ -65,7 +65,7 @@ def distribute(
         group: the ranks; default: those of `hpctrain.init()`.
         read_gradients: False: gradients are averaged once for all backward passes of a step (`accumulate_batches`), and
             only where they are needed. `p.grad` of a torch module still computes like the whole mean, but all ranks
-            must use it alike; see docs/howto/gradients.md. Stages, shards of gradients and fp16_mixed imply it.
+            must use it alike; see docs/own_loop.md. Stages, shards of gradients and fp16_mixed imply it.
         clip_norm: largest norm of the averaged gradient over all parameters; 0: no clipping.
         placements: with `tensor=2` or more, how the layers of a torch module are divided among ranks, by their names:
             `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`; see docs/howto/tensor.md. Default: as

@@ -1,4 +1,13 @@
-"""`Synchronizer`: applies a plan to a model. Connects strategies with the hooks of a training loop."""
+"""`Synchronizer`: applies a plan to a model. Connects strategies with the hooks of a training loop.
+
+Parameters are views of flat buckets. A step passes through these methods:
+
+1. `_fill`, during `backward()`: a bucket has all its gradients, and strategies that overlap start to send it.
+2. `_end_pass`: gradients are averaged. With `read_gradients=False` this is completed at their first use.
+3. `_before_step`: the loop's changes to gradients and weights are taken over, gradients are clipped, and the optimizer
+   gets the parts that this rank updates.
+4. `_after_step`: every rank gets the weights that the others have updated.
+"""
 
 from __future__ import annotations
 

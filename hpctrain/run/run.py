@@ -80,7 +80,7 @@ log = logging.getLogger("hpctrain")
 
 
 class Run:
-    """What a job has, for your own loop: see docs/howto/run.md.
+    """What a job has, for your own loop: see docs/own_loop.md.
 
         with hpctrain.Run("rain", dir="runs/rain") as run:
             model, optimizer = hpctrain.distribute(model.to(run.device), optimizer)

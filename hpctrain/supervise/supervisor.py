@@ -39,7 +39,7 @@ STARTS_WITHOUT_PROGRESS = 3
 STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, HpctrainError.exit_code
 
 _OWN_CODES = range(126)  # launchers report signals with others
-_WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/howto/run.md"
+_WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/own_loop.md"
 _LOOK_SECONDS = 0.2
 _FAILURE_SECONDS = 0.02  # between looks at only the file of a failure
 _ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Task:
-    """Your model, data and loss, for `task.factory` in a job file, or for `hpctrain.fit`: see docs/howto/task.md.
+    """Your model, data and loss, for `task.factory` in a job file, or for `hpctrain.fit`: see docs/tasks.md.
 
     Define `model`, `datasets` and `loss`; all else is optional. Every rank makes a task, and calls these methods with
     its own samples. A task with `state_dict()` and `load_state_dict()` is part of each checkpoint.

@@ -144,9 +144,7 @@ def test_extras_are_those_of_the_package() -> None:
 def test_the_diff_of_loops_is_that_of_the_examples() -> None:
     names = ["examples/plain_loop.py", "examples/distributed_loop.py"]
     plain, distributed = ((ROOT / name).read_text().splitlines(keepends=True) for name in names)
-    assert fences(ROOT / "docs" / "howto" / "own_loop.md", "diff") == [
-        "".join(difflib.unified_diff(plain, distributed, *names))
-    ]
+    assert fences(ROOT / "docs" / "own_loop.md", "diff") == ["".join(difflib.unified_diff(plain, distributed, *names))]
 
 
 def test_every_command_is_in_the_list_of_commands(capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,7 +3,7 @@
 The API of `horovod.tensorflow` and `horovod.keras` is in `tensorflow.py` and `keras.py`, which are imported in the same
 way.
 
-Names are loaded when they are first used. docs/howto/from_horovod.md lists the differences.
+Names are loaded when they are first used. docs/from_horovod.md lists the differences.
 """
 
 from __future__ import annotations

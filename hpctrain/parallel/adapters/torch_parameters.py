@@ -1,4 +1,8 @@
-"""Parameters of a torch module: their positions in buckets, and the parts that a rank updates."""
+"""Parameters of a torch module: their positions in buckets, and the parts that a rank updates.
+
+Weights keep `channels_last`, except in divided layers. Checkpoints load in either format, but the state of single
+ranks, such as compression errors, only in the same.
+"""
 
 from __future__ import annotations
 

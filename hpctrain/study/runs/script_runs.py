@@ -8,7 +8,7 @@ from dataclasses import replace
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.results import StudyRun
 
-NO_RUN = "the script has ended without opening a hpctrain.Run or calling hpctrain.fit: see docs/howto/run.md"
+NO_RUN = "the script has ended without opening a hpctrain.Run or calling hpctrain.fit: see docs/own_loop.md"
 
 
 def with_measured_mode(runs: Sequence[StudyRun]) -> list[StudyRun]:

@@ -9,8 +9,9 @@
             optimizer.step()
             ...
 
-The first line of the docstring is shown in docs/habits.md if a mesh refuses the habit. Decorators can be stacked, with
-a `name` for each further model.
+The first line of the docstring is shown in docs/reference/habits.md if a mesh refuses the habit. Decorators can be
+stacked, with a `name` for each further model. To add a habit, write it in a file habits_*.py, and run
+`python tests/parallel/habits NAME --record`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The record of the meshes that refuse a habit, in refused.txt, and its table in docs/habits.md.
+"""The record of the meshes that refuse a habit, in refused.txt, and its table in docs/reference/habits.md.
 
 A mesh in the record refuses the habit on two nodes, at both widths. On one node, where ranks share their weights, it
 may also work.
@@ -20,7 +20,7 @@ Pairs = set[tuple[str, str]]
 
 REFUSED = Path(__file__).with_name("refused.txt")
 ON_SOME_RANKS = Path(__file__).with_name("refused_on_some_ranks.txt")
-PAGE = Path(__file__).parents[3] / "docs" / "habits.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "habits.md"
 _HEAD = "| habit | refused with |\n| --- | --- |\n"
 
 

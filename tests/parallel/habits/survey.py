@@ -243,7 +243,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=0, help="of --sample")
     parser.add_argument("--random", nargs="+", type=int, help="instead, the random cells of these seeds")
     parser.add_argument("--seconds", type=float, default=30.0, help="after which a cell hangs")
-    parser.add_argument("--record", action="store_true", help="update the records of refusals and docs/habits.md")
+    parser.add_argument("--record", action="store_true", help="update the records of refusals, and their page")
     parser.add_argument("--log", type=Path, help="append a line of JSON for each cell")
     parser.add_argument("-v", "--verbose", action="store_true", help="also known refusals; tracebacks of faults")
     return parser

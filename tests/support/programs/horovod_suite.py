@@ -4,7 +4,7 @@
 
 HOROVOD is a clone of github.com/horovod/horovod. It is not installed: its tests get `hpctrain.compat.horovod` when they
 import `horovod.torch`. Rank 0 prints a line of JSON for each test: its name, and "passed", why it was left out, or the
-traceback of the first rank on which it failed.
+traceback of the first rank on which it failed. The tests need `pip install cloudpickle`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
 `torch.testing._internal.distributed.distributed_test` starts processes for each test, which takes longest. Here
 the ranks of one launch run all of them. Rank 0 prints a line of JSON for each test: its name, and "passed", why it was
-left out, or the traceback of the first rank on which it failed.
+left out, or the traceback of the first rank on which it failed. The tests need `pip install expecttest`.
 """
 
 from __future__ import annotations

@@ -8,22 +8,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from difflib import ndiff
 from pathlib import Path
 
 import pytest
 
-LOOPS = {"from_bluefog": "gossip_loop", "from_deepspeed": "sharded_loop", "from_mpi4py": "distributed_loop"}
+LOOPS = {
+    "Horovod": ("from_horovod", "horovod_loop"),
+    "BlueFog": ("from_horovod", "gossip_loop"),
+    "mpi4py": ("from_horovod", "distributed_loop"),
+    "DeepSpeed": ("from_torchrun", "sharded_loop"),
+}
 
 
 @pytest.mark.slow
 def test_the_loops_learn_the_same(launch: Callable, repository: Path, tmp_path: Path) -> None:
     """Two ranks are all neighbours of each other, so gossip averages all weights."""
-    for page, loop in LOOPS.items():
-        text = (repository / "docs" / "howto" / f"{page}.md").read_text()
-        theirs = before(text, (repository / "examples" / f"{loop}.py").read_text())
-        compile(theirs, page, "exec")
-        (tmp_path / f"{page}.py").write_text(theirs)
+    (tmp_path / "from_mpi4py.py").write_text(original(repository, "mpi4py"))
     names = "plain_loop", "horovod_loop", "sharded_loop", "gossip_loop", "torch_distributed_loop"
     ours = (f"examples/{name}.py" for name in names)
     programs = *ours, str(tmp_path / "from_mpi4py.py")
@@ -41,18 +41,19 @@ def test_the_loops_learn_the_same(launch: Callable, repository: Path, tmp_path: 
     assert max(losses) - min(losses) < 1e-5 * losses[0]
 
 
-def test_horovods_page_shows_the_loops_as_they_are(repository: Path) -> None:
-    page = (repository / "docs" / "howto" / "from_horovod.md").read_text()
-    first, second = (set(shown.splitlines()) for shown in re.findall(r"```diff\n(.*?)```", page, re.DOTALL)[::2])
-    loops = [(repository / "examples" / name).read_text() for name in ("horovod_loop.py", "distributed_loop.py")]
-    assert {line.removeprefix("+") for line in first if line.startswith("+")} < set(loops[0].splitlines())
-    changed = {line[0] + line[2:] for line in ndiff(*map(str.splitlines, loops)) if line[0] in "+-"}
-    assert second == changed
+@pytest.mark.parametrize("library", LOOPS)
+def test_the_pages_show_the_loops_as_they_are(repository: Path, library: str) -> None:
+    theirs = original(repository, library)
+    compile(theirs, library, "exec")
+    assert "import hpctrain" not in theirs
 
 
-def before(page: str, ours: str) -> str:
-    """What the page's diff makes `ours` of; fails unless each part of it fits in one place."""
-    (diff,) = re.findall(r"```diff\n(.*?)```", page, re.DOTALL)
+def original(repository: Path, library: str) -> str:
+    """The example before the diff of the library's section; fails unless each part of it fits in one place."""
+    page, example = LOOPS[library]
+    section = (repository / "docs" / f"{page}.md").read_text().partition(f"\n## {library}\n")[2]
+    diff = re.findall(r"```diff\n(.*?)```", section, re.DOTALL)[0]
+    ours = (repository / "examples" / f"{example}.py").read_text()
     loop = f"\n{ours}"
     for part in diff.split("@@\n"):
         lines = part.splitlines(keepends=True)

@@ -1,4 +1,4 @@
-"""docs/howto/from_torchrun.md shows what makes a script for torchrun one for mpirun, and both learn the same."""
+"""docs/from_torchrun.md shows what makes a script for torchrun one for mpirun, and both learn the same."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 @pytest.fixture
 def theirs(repository: Path, tmp_path: Path) -> Path:
     """The script before the page's changes."""
-    page = (repository / "docs" / "howto" / "from_torchrun.md").read_text()
+    page = (repository / "docs" / "from_torchrun.md").read_text()
     changes = re.findall(r"```diff\n(.*?)```", page, re.DOTALL)[0].splitlines()
     ours = (repository / "examples" / "torch_distributed_loop.py").read_text()
     added_import, before, after = (f"{line[1:]}\n" for line in changes)

@@ -19,9 +19,9 @@ from support.programs.outcomes import LEFT_OUT, PASSED, reported
 HOROVOD = os.environ.get("HPCTRAIN_HOROVOD", "")
 ENVIRONMENT = os.environ.get("HPCTRAIN_HOROVOD_ENV", "")
 
-# docs/howto/from_horovod.md says why.
-DISABLED = "test_broadcast_state_gpu"
+DISABLED = "test_broadcast_state_gpu"  # by Horovod itself
 MEASURED_TOO_SHORT = "test_global_barrier_op"  # starts to measure 5 seconds a little later than rank 0 waits for them
+# These compare a sum in float16 with one that is not rounded, and on 3 ranks fail with Horovod too.
 FOR_EVEN_NUMBERS = re.compile("test_horovod_(allreduce|reducescatter|grouped_reducescatter)_prescale")
 
 needs_horovod = pytest.mark.skipif(not ENVIRONMENT, reason="HPCTRAIN_HOROVOD_ENV names no environment with Horovod")

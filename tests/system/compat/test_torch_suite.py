@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.programs.outcomes import LEFT_OUT, PASSED, reported
 
-# Why torch's tests do not apply; docs/howto/from_torchrun.md says the same in words.
+# Why torch's tests do not apply.
 DO_NOT_APPLY = re.compile(
     "CUDA|N[Cc][Cc][Ll]|{'nccl'}|no torchvision"  # GPUs and their library; a package that is not installed
     "|accelerator is not available|Need at least . accelerator devices"  # newer versions' words for GPUs
