@@ -68,7 +68,7 @@ def distribute(
             must use it alike; see docs/own_loop.md. Stages, shards of gradients and fp16_mixed imply it.
         clip_norm: largest norm of the averaged gradient over all parameters; 0: no clipping.
         placements: with `tensor=2` or more, how the layers of a torch module are divided among ranks, by their names:
-            `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`; see docs/howto/tensor.md. Default: as
+            `{"blocks.*.expansion": column(), "blocks.*.projection": row()}`; see docs/tensor.md. Default: as
             the model defines them, by a method `tensor_placements()` or the `tp_plan` of transformers. Gradients
             are then as with `read_gradients=False`.
         example_inputs: inputs of the module for a few samples, the same on all ranks: one tensor, a tuple of several,

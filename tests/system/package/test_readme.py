@@ -130,7 +130,7 @@ def test_the_loops_on_all_ranks_learn_what_the_plain_one_learns(
     launch: Callable, repository: Path, tmp_path: Path
 ) -> None:
     programs = [f"examples/{name}_loop.py" for name in ("plain", "distributed", "pipeline", "tensor")]
-    page = (repository / "docs" / "howto" / "pipeline.md").read_text()
+    page = (repository / "docs" / "pipeline.md").read_text()
     loop = (repository / programs[2]).read_text()
     (shown,) = re.findall(r"```diff\n(.*?)```", page, re.DOTALL)
     before, after = ("".join(re.findall(rf"^[{sign}](.*\n)", shown, re.MULTILINE)) for sign in "-+")
