@@ -27,3 +27,12 @@ def test_the_loser_follows_from_the_best_peer(tmp_path, ours, ratio, loser):
         append_samples(tmp_path / "result.jsonl", [Sample({"ranks": 2}, name, *pair) for pair in enumerate(values)])
     [line] = SCRIPT["Pair"](str(tmp_path / "result"), "{ranks}", "ours", ["slow", "ddp"]).lines(is_option=False)
     assert line[2:] == ["DDP: 2000 ms", ratio, loser]
+
+
+def test_the_figures_of_readme_stand_in_the_sections_that_they_link_to():
+    sections = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in PAGE.split("\n## ")}
+    headlines = (ROOT / "README.md").read_text().partition("\n## Performance\n")[2].partition("\n## ")[0]
+    assert NUMBER.search(headlines)
+    for claim in re.split(r"\n(?=[-|\n])", headlines):
+        linked = "".join(sections[anchor] for anchor in re.findall(r"performance\.md#([\w-]+)", claim))
+        assert {*NUMBER.findall(claim)} <= {*NUMBER.findall(linked or sections["#-performance"])}, claim
