@@ -8,6 +8,7 @@ from datetime import datetime
 _SECONDS = {"s": 1.0, "ms": 1e-3, "µs": 1e-6}
 _DECIMAL = {"PB": 1e15, "TB": 1e12, "GB": 1e9, "MB": 1e6, "kB": 1e3}
 _BINARY = {"GiB": 2**30, "MiB": 2**20, "KiB": 2**10}
+_PREFIXES = {"E": 1e18, "P": 1e15, "T": 1e12, "G": 1e9, "M": 1e6, "k": 1e3, "": 1.0, "m": 1e-3, "µ": 1e-6}
 FEWEST_NODE_HOURS = 0.01
 """Smaller values are shown in node-seconds."""
 
@@ -56,6 +57,17 @@ def binary_size(num_bytes: float) -> str:
     """Bytes in binary units: "640 B", "1.5 KiB", "16 MiB"."""
     unit = next((unit for unit, factor in _BINARY.items() if num_bytes >= factor), "B")
     return f"{num_bytes / _BINARY.get(unit, 1):.4g} {unit}"
+
+
+def with_prefix(value: float, unit: str) -> str:
+    """Three digits and a prefix of SI: "1.23 TFLOP/s", "45.0 mJ"."""
+    prefix = next((prefix for prefix, factor in _PREFIXES.items() if value >= 0.9995 * factor), "µ")
+    return f"{number(value / _PREFIXES[prefix])} {prefix}{unit}"
+
+
+def energy(joules: float) -> str:
+    """Large ones as centres ask for them: "12.3 kJ", "1,204 kWh"."""
+    return f"{number(joules / 3.6e6)} kWh" if joules >= 3.6e5 else with_prefix(joules, "J")
 
 
 def duration(seconds: float) -> str:

@@ -62,6 +62,9 @@ class QueryKeyValueSpec(PositionWiseSpec):
         linear = self._linear
         return builder.create(linear) if isinstance(linear, LinearSpec) else SideBySide(builder.create_each(linear))
 
+    def multiplications(self, shape: Shape) -> float:
+        return prod(shape) * sum(self._lengths)
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (shape[0], sum(self._lengths)), prod(shape)
 
@@ -108,6 +111,9 @@ class CausalAttentionSpec(LayerSpec):
         if self.positions:
             return DomainAttention(OwnHeads.of(builder.domain, self.positions, self.heads, self.kv_heads))
         return CausalAttention(self.heads, self.kv_heads)
+
+    def multiplications(self, shape: Shape) -> float:
+        return 2 * shape[0] * prod(self.size(shape, True)[0])  # by convention also the masked half
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         pairs = 0 if is_torch else self.heads * shape[0] ** 2  # `nn.attention` keeps the weights of all pairs

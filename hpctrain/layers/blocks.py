@@ -16,7 +16,7 @@ from hpctrain.arrays.parts import read_part
 from hpctrain.errors import ModelError
 from hpctrain.layers.branches import parts_by_name
 from hpctrain.layers.builder import Builder, Draw, NnBuilder
-from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.layers.spec import LayerSpec, Shape, multiplications_of
 from hpctrain.layers.split import SplitModel
 from hpctrain.layout.parts import Parts, whole_shape
 from hpctrain.layout.slabs import DomainPart
@@ -63,6 +63,8 @@ class LayerBlocks:
         self._whole = NnBuilder(_SHAPES_ONLY, "float32", 0, layers, (DomainAxis(), TensorAxis(), ExpertAxis()))
         self._sequence_parallel, self._splits_inputs, self._sharded = sequence_parallel, splits_inputs, sharded
         self._axes: Axes = DomainAxis(), TensorAxis(), ExpertAxis()
+        flops = 6 * multiplications_of(layers, input_shape)  # with their additions; a backward pass has twice as many
+        self.flops_per_sample = flops if flops > 0 else None
         self.notes: Sequence[str] = ()
         self.names = [str(index) for index in range(len(layers))]
 

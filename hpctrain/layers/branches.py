@@ -15,6 +15,7 @@ from hpctrain.layers.spec import (
     RowSplit,
     Shape,
     TensorSplit,
+    multiplications_of,
     split_features,
     split_rows,
 )
@@ -40,6 +41,9 @@ class BranchSpec(LayerSpec):
 
     def _with(self, layers: Sequence[LayerSpec]) -> Self:
         return replace(self, branch=dict(zip(self.branch, layers, strict=True)))
+
+    def multiplications(self, shape: Shape) -> float:
+        return multiplications_of(self.branch.values(), shape)
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         total = 0
@@ -120,6 +124,9 @@ class AdversarialSpec(LayerSpec):
 
         generator, discriminator, classifier = (torch.nn.Sequential(builder.create_each(one)) for one in self.models)
         return Adversarial(generator, discriminator, classifier, self.num_classes)
+
+    def multiplications(self, shape: Shape) -> float:
+        return float("nan")  # its models make several passes, some without gradients
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         saved = sum(layer.inputs for model in self.models for layer in model.values() if isinstance(layer, LinearSpec))

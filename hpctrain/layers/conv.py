@@ -64,6 +64,9 @@ class ConvSpec(LayerSpec):
             return DomainConv2d(domain, self.inputs, self.outputs, kernel, builder.dtype)
         return torch.nn.Conv2d(self.inputs, self.outputs, kernel, padding=kernel // 2, dtype=builder.dtype)
 
+    def multiplications(self, shape: Shape) -> float:
+        return prod(shape) * self.outputs * self.kernel_size**2
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         copies = 1 if is_torch else self.kernel_size**2  # `nn.conv` keeps every window
         return (self.outputs, *shape[1:]), copies * prod(shape)

@@ -92,6 +92,9 @@ class TiedLinearSpec(PositionWiseSpec):
             SplitLinear.take(layer, builder.tensor, Part.whole(self.width), self.own, gathers=False)
         return layer
 
+    def multiplications(self, shape: Shape) -> float:
+        return prod(shape) * self.num_tokens
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (*shape[:-1], self.num_tokens), prod(shape)
 

@@ -38,6 +38,9 @@ class ExpertsSpec(LayerSpec):
 
         return Experts(self.width, self.number, self.capacity, builder.dtype, builder.experts if self.own else None)
 
+    def multiplications(self, shape: Shape) -> float:
+        return prod(shape) * (self.number + 8 * self.width)  # the router, and one expert for each token
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         places = self.number * num_places(shape[0], self.number, self.capacity)
         return shape, 9 * prod(shape) + shape[0] * places  # which token is at which place, as a matrix

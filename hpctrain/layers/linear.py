@@ -52,6 +52,9 @@ class LinearSpec(PositionWiseSpec):
             return SplitLinear(builder.tensor, *self.own, gathers=self.gathers, dtype=builder.dtype)
         return Linear(self.inputs, self.outputs, dtype=builder.dtype)
 
+    def multiplications(self, shape: Shape) -> float:
+        return prod(shape) * self.outputs
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (*shape[:-1], self.outputs), prod(shape)
 

@@ -29,6 +29,9 @@ class RnnSpec(LayerSpec):
 
         return RNN(self.inputs, self.width, batch_first=True, dtype=builder.dtype)
 
+    def multiplications(self, shape: Shape) -> float:
+        return shape[0] * (self.inputs + self.width) * self.width
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (shape[0], self.width), shape[0] * self.width
 
@@ -48,6 +51,9 @@ class LstmSpec(LayerSpec):
 
         return LSTM(self.inputs, self.width, batch_first=True, dtype=builder.dtype)
 
+    def multiplications(self, shape: Shape) -> float:
+        return 4 * shape[0] * (self.inputs + self.width) * self.width
+
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (shape[0], self.width), 4 * shape[0] * self.width
 
@@ -66,6 +72,9 @@ class TreeLstmSpec(LayerSpec):
         from hpctrain.nn.torch_tree import TreeLSTM
 
         return TreeLSTM(self.num_kinds, self.width, builder.dtype)
+
+    def multiplications(self, shape: Shape) -> float:
+        return float("nan")  # it depends on the tree
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (self.width,), 4 * self.width  # trees may have a single node

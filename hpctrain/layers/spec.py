@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
@@ -38,6 +38,10 @@ class LayerSpec(ABC):
     @abstractmethod
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         """The layer for torch, with the same names of parameters. Import torch inside this method."""
+
+    def multiplications(self, shape: Shape) -> float:
+        """In the matrix products of the forward pass of one sample, for the whole layer; NaN if not known."""
+        return 0
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         """For one sample of `shape`: the shape of the output, and the least numbers kept for the backward pass.
@@ -161,6 +165,15 @@ class TensorSplit:
             except ModelError:
                 return False
         return output is None
+
+
+def multiplications_of(layers: Iterable[LayerSpec], shape: Shape) -> float:
+    """Those of consecutive layers."""
+    total = 0.0
+    for layer in layers:
+        total += layer.multiplications(shape)
+        shape, _ = layer.size(shape, False)
+    return total
 
 
 def split_features(

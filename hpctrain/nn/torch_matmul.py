@@ -8,6 +8,7 @@ and the shapes and is never measured, so a resumed run gets the same bits.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ import torch
 
 from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
 
+PROFILED = "numpy.matmul "
+"""The name of NumPy's products in a profile of torch, before their sizes."""
 _LARGE = 1 << 25  # number of multiplications above which the overhead of calling NumPy is small
 _MANY_ROWS = 128 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 0  # with fewer, MKL is faster there
 _LONG_SUMS = 256  # number of terms above which a faster product is worth another pass over the result
@@ -27,7 +30,7 @@ def matmul(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     if not _is_for_numpy(a, b.shape[1]) or not is_ordinary_backward(a):
         return a @ b
     result = a.new_empty(a.shape[0], b.shape[1])
-    np.matmul(_numbers(a), _numbers(b), out=result.numpy())
+    _by_numpy(a, b, result)
     return result
 
 
@@ -47,7 +50,7 @@ def linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> 
     if not _is_for_numpy(x, len(weight)):
         return torch.nn.functional.linear(x, weight, bias).detach()
     result = x.new_empty(*x.shape[:-1], len(weight))
-    np.matmul(_numbers(x.reshape(-1, x.shape[-1])), _numbers(weight.T), out=result.view(-1, len(weight)).numpy())
+    _by_numpy(x.reshape(-1, x.shape[-1]), weight.T, result.view(-1, len(weight)))
     if bias is not None:
         result += bias
     return result
@@ -95,6 +98,12 @@ def _is_for_numpy(x: torch.Tensor, columns: int) -> bool:
         return False
     # With several threads, those of one library would spin while those of the other compute.
     return torch.get_num_threads() == 1 and is_openblas_faster() and not torch.is_autocast_enabled("cpu")
+
+
+def _by_numpy(a: torch.Tensor, b: torch.Tensor, result: torch.Tensor) -> None:
+    is_profiled = not torch.compiler.is_compiling() and torch.autograd._profiler_enabled()
+    with torch.profiler.record_function(f"{PROFILED}{len(a)}x{len(b)}x{b.shape[1]}") if is_profiled else nullcontext():
+        np.matmul(_numbers(a), _numbers(b), out=result.numpy())
 
 
 def _numbers(matrix: torch.Tensor) -> np.ndarray:

@@ -62,11 +62,13 @@ from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
-from hpctrain.run.summary import as_it_ended
+from hpctrain.run.summary import as_it_ended, steady_rate
 from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.tracked import TrackedState
+from hpctrain.run.usage.flops import ModelFlops
+from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.whole_file import write_json, write_whole
@@ -166,6 +168,9 @@ class Run:
         self.keyring = keyring_of(settings.checkpoint)
         self._trace = Trace() if settings.run.trace else None
         self.timer = StepTimer(world.group.traffic, self._trace)
+        self._usage = UsageMeter(world.group)
+        # A count would reveal the size of a private batch.
+        self.flops = ModelFlops(self.timer, counts=settings.run.count_flops and not settings.privacy.is_on)
 
     def _use(self, run_dir: RunDir) -> None:
         world, self.run_dir = self.world, run_dir
@@ -206,6 +211,9 @@ class Run:
                 self._join_as_script()
             self.startup.begin_run()
             self.startup.end("import")
+            self._usage.open(self.startup.total)
+            self.at_end(self._usage.close)
+            self.at_end(self.flops.close)
             run_dir = self.session.open(self.settings, self._until_the_end)
             self.startup.end("run_dir")
             self._use(run_dir)
@@ -479,6 +487,7 @@ class Run:
         """If this library computes on a GPU, make that the current one, and report its times and memory."""
         if self._gpu is None and (gpu := use_gpu(engine, self.settings.run.device, self.world)):
             self._gpu = gpu
+            self._usage.add_gpu(gpu.identity())
             self._until_the_end.enter_context(self.timer.following(gpu))
 
     def find_device_path(self, synchronizer: Synchronizer) -> None:
@@ -506,12 +515,15 @@ class Run:
         if self.world.rank == 0:
             write_json(self.run_dir.job, record)
             write_json(self.run_dir.environment, facts)
+            machines = {node["boot"] or node["name"] for node in facts["nodes"]}
+            self._usage.shares_machines = len(machines) < self.world.num_nodes
         self.startup.end("run_dir")
 
     def begin(self, info: RunInfo) -> None:
         """Show the header, unless that is done. Any rank."""
         if self.info:
             return
+        self._usage.begin_training()
         notes = (*self.session.world.notes, *info.notes, *self._notes)
         info = self.info = replace(
             info, device=info.device + self._device_path, notes=notes, checkpoints=self.saver.description()
@@ -526,6 +538,11 @@ class Run:
             self.quick_stop.catch_up(self.checkpoint.path)
         log.info("%s", info)
         log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
+
+    def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
+        """For the summary: the seconds of the sections of a step, and this rank's samples."""
+        self.statistics.add(seconds, samples)
+        self.flops.after_step(samples)
 
     def report(self, event: Callable[[Reporter], None]) -> None:
         """Tell all reporters, which only rank 0 has."""
@@ -610,6 +627,8 @@ class Run:
             **(self.supervised.summary() if self.supervised else {}),
             **more,
         }
+        summary |= self._usage.summary(steady_rate(summary))
+        summary |= self.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
         if self.quick_stop:
             self.reporters = tuple(reporter for reporter in self.reporters if not isinstance(reporter, Curves))
         else:

@@ -294,7 +294,7 @@ class ScriptLoop:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
         run.num_steps += 1
         record = self._record(means, samples, seconds)
-        run.statistics.add(seconds, 0 if run.world.rank else samples)
+        run.add_step(seconds, 0 if run.world.rank else samples)
         self._is_at_limit = run.num_steps == run.settings.max_steps
         self.is_over = self.is_over or self._is_at_limit
         self._is_due = self._is_due or run.saver.is_due_by_steps(run.num_steps)

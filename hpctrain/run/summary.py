@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from hpctrain.comm.rank_ranges import ranges
@@ -50,6 +50,13 @@ def summary_of_model(synchronizer: Synchronizer) -> dict[str, Any]:
         **plan.weight_sync.report(),
         **plan.precision.report(),
     }
+
+
+def steady_rate(summary: Mapping[str, Any]) -> float:
+    """Samples per second without the warm-up in the first step, which may take most of a short run."""
+    rate, seconds = summary["samples_per_second"], summary["train_seconds"]
+    steady = seconds - summary.get("warm_up_seconds", 0.0)
+    return float(rate * seconds / steady if steady > 0 else rate)
 
 
 def describe_mesh(mesh: Mesh, nodes: Sequence[int]) -> str:

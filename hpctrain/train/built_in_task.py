@@ -19,6 +19,7 @@ from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.layers.blocks import LayerBlocks
 from hpctrain.layout.mesh import Mesh
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.divisible import Blocks, Stage
@@ -68,6 +69,7 @@ class BuiltInTask:
         builder = engine_builder(job, data, group)
         fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
         model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
+        run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))

@@ -386,7 +386,7 @@ class Trainer:
         privacy, own = self.run.privacy, len(batch) if is_first else 0
         if privacy:  # the real size of a batch is secret
             own = 0 if self.plan.world.rank else privacy.batch_size
-        self.run.statistics.add(seconds, own)
+        self.run.add_step(seconds, own)
         if self.balance:
             self.balance.add(seconds, len(batch))
         self.final.update({} if privacy else _named("train", self._means(self._epoch_sums)))

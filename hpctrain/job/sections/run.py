@@ -55,6 +55,11 @@ class Run(Section):
         description="time the model before training, for a forecast of a step in summary.json; a pipeline whose cut is "
         "auto does so anyway",
     )
+    count_flops: bool = Field(
+        False,
+        description="count the FLOPs of your own torch model in the second step, with torch's profiler; a study does "
+        "so, and those of built-in models are always known",
+    )
     stage: Literal["none", "node"] = Field(
         "none",
         description="node: rank 0 reads the installed packages, hpctrain and the data, and copies them to each "

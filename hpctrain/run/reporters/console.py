@@ -151,7 +151,12 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
         spent = f"epsilon {privacy['epsilon']:.4g} at delta {privacy['delta']:g}"
         yield "privacy", f"none, with a test key; else {spent}" if privacy.get("has_test_key") else spent
     if summary.get("samples_per_second"):
-        yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s"
+        flops = summary.get("model_flops_per_second")
+        of_model = f", {formatting.with_prefix(flops, 'FLOP/s')} of the model" if flops else ""
+        yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s{of_model}"
+    if energy := summary.get("energy"):
+        each = f", {formatting.energy(energy['joules_per_sample'])} a sample" if energy["joules_per_sample"] else ""
+        yield "energy", f"{formatting.energy(energy['joules'])}{each} ({energy['source']})"
     step = summary.get("step_seconds", {})
     if "median" in step and "p90" in step:
         median, p90 = formatting.duration(step["median"]), formatting.duration(step["p90"])

@@ -47,6 +47,7 @@ class StepTimer:
         self.run_queue: RunQueue | None = None
         self.delayed_seconds = dict.fromkeys(_HELPERS, 0.0)
         self.learning_rate: Any = nan
+        self.num_restarts = 0
         self._gpu_clock: GpuClock | None = None
         self._optimizers: list[Any] = []
         self._begin_step()
@@ -66,6 +67,7 @@ class StepTimer:
     def restart(self) -> float:
         """The time since the last step does not belong to the next one. Returns its seconds."""
         seconds = time.perf_counter() - self._start
+        self.num_restarts += 1
         if self._gpu_clock:
             self._gpu_clock.restart()
         self._begin_step()

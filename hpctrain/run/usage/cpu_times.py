@@ -1,0 +1,39 @@
+"""CPU times of Linux: of each core, and of this process. The difference is the load of other programs."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from math import nan
+from pathlib import Path
+
+PROC = Path("/proc")
+_TICKS = os.sysconf("SC_CLK_TCK")
+
+
+def busy_seconds() -> dict[int, float]:
+    """By core: user, nice, system and stolen time. Not interrupts, which the messages of ranks cause too."""
+    try:
+        rows = [line.split() for line in (PROC / "stat").read_text().splitlines()[1:] if line.startswith("cpu")]
+        return {int(row[0][3:]): sum(map(int, (*row[1:4], row[8]))) / _TICKS for row in rows}
+    except (OSError, ValueError, IndexError):
+        return {}
+
+
+def own_seconds(process: str = "self") -> float:
+    """With its descendants, such as the workers of a loader, alive or not; NaN if that is not known."""
+    try:
+        fields = (PROC / process / "stat").read_bytes().rpartition(b")")[2].split()
+        lists = [*(PROC / process).glob("task/*/children")]
+    except OSError:
+        return nan
+    if not lists:  # a kernel without these files
+        from multiprocessing import active_children
+
+        children = [str(child.pid) for child in active_children()] if process == "self" else []
+    else:
+        children = []
+        for file in lists:
+            with suppress(OSError):  # its thread has ended
+                children += file.read_text().split()
+    return sum(map(int, fields[11:15])) / _TICKS + sum(map(own_seconds, children))
