@@ -59,15 +59,19 @@ def binary_size(num_bytes: float) -> str:
     return f"{num_bytes / _BINARY.get(unit, 1):.4g} {unit}"
 
 
-def with_prefix(value: float, unit: str) -> str:
-    """Three digits and a prefix of SI: "1.23 TFLOP/s", "45.0 mJ"."""
+def _with_prefix(value: float, unit: str) -> str:
     prefix = next((prefix for prefix, factor in _PREFIXES.items() if value >= 0.9995 * factor), "µ")
     return f"{number(value / _PREFIXES[prefix])} {prefix}{unit}"
 
 
+def flops(per_second: float) -> str:
+    """E.g. "1.23 TFLOP/s"."""
+    return _with_prefix(per_second, "FLOP/s")
+
+
 def energy(joules: float) -> str:
     """Large ones as centres ask for them: "12.3 kJ", "1,204 kWh"."""
-    return f"{number(joules / 3.6e6)} kWh" if joules >= 3.6e5 else with_prefix(joules, "J")
+    return f"{number(joules / 3.6e6)} kWh" if joules >= 3.6e5 else _with_prefix(joules, "J")
 
 
 def duration(seconds: float) -> str:

@@ -11,7 +11,9 @@ from hpctrain.job.settings import Run
 from hpctrain.printable import shell_line
 
 
-def check_writers(run: Run, folder: Path, paths: Iterable[Path]) -> None:
+def check_writers(
+    run: Run, folder: Path, paths: Iterable[Path], what: str = "run", option: str = "run.trust_dir=true"
+) -> None:
     """Raise SettingsError if strangers can write `folder`, from which a run continues, or these `paths` in it."""
     access = run.access
     if not run.trust_dir and (found := _first([folder.resolve(), *paths], access.foreign_writers)):
@@ -19,8 +21,8 @@ def check_writers(run: Run, folder: Path, paths: Iterable[Path]) -> None:
         command = shell_line(["chmod", "-R", "go-w" if access else "o-w", str(folder)])
         advice = "copy it" if access.foreign_owner(path) else f"run `{command}`"
         raise SettingsError(
-            f"the run is not continued from {folder}, because {who} can write {path}. If you trust its content, "
-            f"{advice}, or set run.trust_dir=true"
+            f"the {what} is not continued from {folder}, because {who} can write {path}. If you trust its content, "
+            f"{advice}, or set {option}"
         )
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, Literal
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
 
 from hpctrain.study.fit import Fit
 from hpctrain.study.forecast import Forecast, Scaling
@@ -40,6 +40,14 @@ class StudyRun:
         training_steps: steps of the whole training of the job; a run of a study may do fewer.
         cores, gpus: used by all ranks, on all nodes.
         final: metrics at the end, e.g. {"test_accuracy": 0.98}.
+        warm_up_seconds: by which the first step was longer than others.
+        other_seconds: of the wall time, besides start-up and steps: evaluations and checkpoints.
+        ranks_per_replica: ranks that share a model.
+        node_memory_bytes: the largest sum of the peaks of the ranks of a node.
+        peak_gpu_bytes: largest of any rank.
+        other_load: the share of the cores that other programs used, on the worst node.
+        model_flops_per_second: at `samples_per_second`.
+        joules, watts, joules_per_sample, energy_source: `energy` of summary.json.
         command: to run it again, as one line of shell.
         directory: its run directory, relative to the study's.
     """
@@ -76,6 +84,47 @@ class StudyRun:
     cores: int | None = None
     gpus: int | None = None
     final: Mapping[str, float] | None = None
+    warm_up_seconds: float | None = None
+    other_seconds: float | None = None
+    ranks_per_replica: int | None = None
+    node_memory_bytes: int | None = None
+    peak_gpu_bytes: int | None = None
+    other_load: float | None = None
+    model_flops_per_second: float | None = None
+    joules: float | None = None
+    watts: float | None = None
+    joules_per_sample: float | None = None
+    energy_source: str = ""
+
+
+class FileCount(NamedTuple):
+    """A number of files, and their bytes."""
+
+    files: int
+    size: int
+
+
+class StorageUse(NamedTuple):
+    """The files of a run; None: not known.
+
+    Attributes:
+        logs: the run directory without its checkpoints.
+        keep: number of checkpoints that a long run keeps.
+        saves: how often it writes one, as a sentence.
+    """
+
+    data: FileCount | None = None
+    checkpoint: FileCount | None = None
+    logs: FileCount | None = None
+    keep: int = 1
+    saves: str = ""
+
+    @property
+    def kept(self) -> FileCount | None:
+        """What a long run leaves on disk."""
+        if not (self.checkpoint and self.logs):
+            return None
+        return FileCount(*(self.keep * one + rest for one, rest in zip(self.checkpoint, self.logs, strict=True)))
 
 
 @dataclass(frozen=True)
@@ -94,6 +143,7 @@ class Study:
         forecasts: by variant.
         link: the link between nodes that forecasts assume, as text.
         notes: remarks for the reader, in sentences.
+        storage: counts the files of a completed run.
     """
 
     name: str
@@ -108,3 +158,4 @@ class Study:
     forecasts: Mapping[str, tuple[Forecast, ...]]
     link: str = ""
     notes: tuple[str, ...] = ()
+    storage: Callable[[StudyRun], StorageUse] = field(default=lambda run: StorageUse(), compare=False)

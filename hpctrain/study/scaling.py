@@ -15,7 +15,7 @@ Worlds with more ranks than cores, and worlds whose intervals are wider than `MO
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, product, takewhile
 from math import inf, isfinite
 from typing import Any, NamedTuple
@@ -92,6 +92,7 @@ class ScalingPoint:
         reached: number of runs that reached the target.
         steps_per_epoch, training_steps, cores, gpus: as in `StudyRun`; 0: unknown.
         learned: metrics of the last evaluation, by name, the most informative first; empty without test data.
+        runs: those that completed.
     """
 
     ranks: int
@@ -116,6 +117,35 @@ class ScalingPoint:
     cores: int
     gpus: int
     learned: Mapping[str, Estimate]
+    runs: tuple[StudyRun, ...]
+
+    def median(self, name: str) -> float:
+        """Of a field of `StudyRun`; 0 if no run has it."""
+        return _median(self.runs, name)
+
+    def most(self, name: str) -> float:
+        """The same for the largest value."""
+        return max(_values(self.runs, name), default=0)
+
+    def energy(self, name: str) -> float:
+        """The median of the runs with `energy_source`: other sources cover other parts of a node."""
+        return _median((run for run in self.runs if run.energy_source == self.energy_source), name)
+
+    @property
+    def energy_source(self) -> str:
+        """That of most runs that have one; else empty."""
+        sources = [run.energy_source for run in self.runs if run.energy_source]
+        return max(sources, key=sources.count, default="")
+
+    @property
+    def setup_seconds(self) -> float:
+        """Start-up, and the warm-up in the first step."""
+        return self.startup_seconds + self.median("warm_up_seconds")
+
+    @property
+    def ranks_per_node(self) -> int:
+        """On the fullest node."""
+        return -(-self.ranks // self.nodes)
 
     @property
     def cost(self) -> float:
@@ -143,6 +173,7 @@ class Series:
         conclusive: the first of `worlds`, and those after it until ranks share cores or repeats differ too much.
         pays_up_to: ranks of the last of `conclusive` that pays; the first always does.
         reason: why it ends there, as a sentence; empty where it pays to the end.
+        unit: of its sizes, "rank" or "node".
     """
 
     variant: str
@@ -152,15 +183,31 @@ class Series:
     conclusive: tuple[ScalingPoint, ...]
     pays_up_to: int
     reason: str
+    unit: str = "rank"
+
+    def by_nodes(self) -> Series:
+        """Only the worlds of full nodes, relative to the fewest; itself if there is nothing to compare."""
+        last = self.worlds[-1]
+        full = [world for world in self.worlds if world.ranks * last.nodes == last.ranks * world.nodes]
+        if last.nodes == 1 or len(full) == 1 < len(self.worlds):
+            return self
+        return replace(_series([run for world in full for run in world.runs]), unit="node")
+
+    def count(self, world: ScalingPoint) -> int:
+        """Its size in `unit`."""
+        return world.nodes if self.unit == "node" else world.ranks
+
+    def size(self, world: ScalingPoint) -> str:
+        """The same in a sentence: "one node", "8 ranks"."""
+        return f"one {self.unit}" if self.count(world) == 1 else formatting.count(self.count(world), self.unit)
+
+    def gain(self, world: ScalingPoint) -> Estimate:
+        """The speed-up, if that of the first world is 1."""
+        return world.speedup.times(1 / self.worlds[0].ranks)
 
     def at(self, ranks: int) -> ScalingPoint:
         """This world; KeyError if it was not measured."""
         return {world.ranks: world for world in self.worlds}[ranks]
-
-    @property
-    def largest(self) -> ScalingPoint:
-        """The largest world that supports conclusions; the largest of all, if only the first does."""
-        return self.conclusive[-1] if len(self.conclusive) > 1 else self.worlds[-1]
 
     def limit(self) -> Limit | None:
         """The part that costs most in the largest world that supports conclusions; None if efficiency is near 1."""
@@ -263,6 +310,7 @@ def _world(asked: Sequence[StudyRun], smallest: Sequence[StudyRun]) -> ScalingPo
         int(_median(runs, "cores")),
         int(_median(runs, "gpus")),
         {name: estimate(lambda own: own, values) for name in _metrics(runs) if (values := _last(runs, name))},
+        tuple(runs),
     )
 
 

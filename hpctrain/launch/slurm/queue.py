@@ -169,6 +169,18 @@ def recorded_end(job: JobId) -> JobState | None:
     return states[-1] if states and states[-1].is_over else None
 
 
+def consumed_energy(steps: list[str]) -> dict[str, tuple[int, int]]:
+    """Joules and seconds of those steps, such as "812.0", that have completed and whose energy Slurm has recorded."""
+    fields = ("--noheader", "--parsable2", "--noconvert", "--format=JobIDRaw,State,ConsumedEnergyRaw,ElapsedRaw")
+    try:
+        answer = _ask(["sacct", f"--jobs={','.join(steps)}", *fields]) if steps else ""
+    except EnvironmentProblem:
+        return {}
+    # Without a reading the energy is 0, empty, or nearly 2**64.
+    records = re.findall(r"^([\d.]+)\|COMPLETED\|([1-9]\d{0,15})\|([1-9]\d*)$", answer, re.MULTILINE)
+    return {step: (int(joules), int(seconds)) for step, joules, seconds in records if step in steps}
+
+
 def parse(line: str) -> JobState:
     """Parse the output of `scontrol show job --oneliner` for one job."""
 

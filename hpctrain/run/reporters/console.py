@@ -152,7 +152,7 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
         yield "privacy", f"none, with a test key; else {spent}" if privacy.get("has_test_key") else spent
     if summary.get("samples_per_second"):
         flops = summary.get("model_flops_per_second")
-        of_model = f", {formatting.with_prefix(flops, 'FLOP/s')} of the model" if flops else ""
+        of_model = f", {formatting.flops(flops)} of the model" if flops else ""
         yield "speed", f"{formatting.rate(summary['samples_per_second'])} samples/s{of_model}"
     if energy := summary.get("energy"):
         each = f", {formatting.energy(energy['joules_per_sample'])} a sample" if energy["joules_per_sample"] else ""

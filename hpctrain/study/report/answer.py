@@ -8,9 +8,19 @@ from typing import NamedTuple
 from hpctrain import formatting
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.scaling import ScalingPoint, Series
+from hpctrain.study.scaling import ScalingPoint
+from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
 
 _MOST_NUMBERS = 4
+_ANSWERS = {
+    Verdict.SCALES: "more {unit}s pay up to {size}",
+    Verdict.COSTLY: "more {unit}s make the training faster, but not in proportion to their cost",
+    Verdict.FLAT: "more {unit}s bring little or no gain",
+    Verdict.SLOWER: "more {unit}s make the training slower",
+    Verdict.ONE_SIZE: "unknown, because only one size was measured. Add others with --ranks",
+    Verdict.CROWDED: "unknown, because the larger runs had more ranks than cores",
+    Verdict.NOISY: "unknown, because the times vary too much between runs",
+}
 
 
 class KeyNumber(NamedTuple):
@@ -32,35 +42,46 @@ def question(found: Findings) -> str:
 
 
 def answer(found: Findings) -> list[str]:
-    """The answer, in sentences."""
+    """The answer, in sentences without figures: the key numbers and the paragraph have those."""
     if not found.series:
         return ["No run completed, so there is no answer yet. The errors are listed below."]
     sentences = [f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []
-    sentences += [" ".join(filter(None, [scaling(found, series), pays(series)])) for series in found.lead]
-    return [*sentences, *target(found)]
+    for series in found.headline:
+        verdict, world = verdict_of(series)
+        text = _ANSWERS[verdict].format(unit=series.unit, size=series.size(world))
+        end = ", the largest size that was measured" * (verdict is Verdict.SCALES and world is series.worlds[-1])
+        of = f" of {found.names[series.variant]}" if found.compares else ""
+        sentences.append(f"{series.mode.value.capitalize()} scaling{of}: {text}{end}.")
+    return sentences
 
 
 def key_numbers(found: Findings) -> list[KeyNumber]:
-    """Three or four numbers, fewer if few runs completed."""
+    """At most four numbers."""
     if not found.series:
-        return [_completed(found)]
-    shown = [
-        KeyNumber(
-            series.largest.efficiency.text(formatting.percent),
-            f"efficiency, {series.mode.value} scaling{', too noisy to use' if series.largest.is_noisy else ''}",
-            _where(found, series.largest),
-        )
-        for series in found.lead
-    ]
+        return []
+    shown = []
+    for series in found.headline:
+        verdict, world = verdict_of(series)
+        if verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED, Verdict.NOISY):
+            where = _where(found, f"{series.size(world)}, relative to {series.size(series.worlds[0])}")
+            what = f"efficiency, {series.mode.value} scaling"
+            shown.append(KeyNumber(world.efficiency.text(formatting.percent), what, where))
     if found.cheapest and (cost := found.cheapest[1].node_hours):
-        hours = cost.text(formatting.node_hours)
-        shown.append(KeyNumber(hours, f"to {found.study.target}", _where(found, found.cheapest[1])))
-    fastest = max((series.largest for series in found.lead), key=lambda world: world.samples_per_second.value)
-    rate = fastest.samples_per_second.text(formatting.number)
-    last = [KeyNumber(rate, "samples a second", _where(found, fastest)), _completed(found)]
-    if not found.has_samples:
-        last[0] = KeyNumber(fastest.seconds.text(formatting.seconds), "a step", _where(found, fastest))
-    return [*shown, *(reversed(last) if found.unfinished else last)][:_MOST_NUMBERS]
+        where = _where(found, formatting.count(found.cheapest[1].ranks, "rank"))
+        shown.append(KeyNumber(cost.text(formatting.node_hours), f"to {found.study.target}", where))
+    world = job_sizes(found.main)["typical"]
+    where = _where(found, f"typical job: {found.main.size(world)}")
+    if found.has_samples:
+        flops = world.median("model_flops_per_second")
+        what = "samples a second" + f", {formatting.flops(flops)}" * bool(flops)
+        shown.append(KeyNumber(world.samples_per_second.text(formatting.number), what, where))
+    else:
+        shown.append(KeyNumber(world.seconds.text(formatting.seconds), "a step", where))
+    if joules := world.energy("joules_per_sample"):
+        shown.append(KeyNumber(formatting.energy(joules), f"a sample, by {world.energy_source}", "typical job"))
+    if memory := world.most("node_memory_bytes"):
+        shown.append(KeyNumber(formatting.size(memory), "memory per node", "typical job"))
+    return shown[:_MOST_NUMBERS]
 
 
 def choice(found: Findings) -> str:
@@ -88,65 +109,20 @@ def choice(found: Findings) -> str:
     )
 
 
-def scaling(found: Findings, series: Series) -> str:
-    """Speed-up and efficiency of the largest world that supports conclusions, as a sentence."""
-    first, last = series.worlds[0], series.largest
-    of = f" of {found.names[series.variant]}" if found.compares else ""
-    kept = f"{series.mode.value.capitalize()} scaling{of}, with {batch(series.mode, last)}"
-    if first is last:
-        took = last.seconds.text(formatting.seconds)
-        return f"{kept}: only runs with {formatting.count(last.ranks, 'rank')} completed; a step takes {took}."
-    efficiency = last.efficiency.text(formatting.percent)
-    if last.is_noisy:
-        return f"{kept}: too noisy to use. With {formatting.count(last.ranks, 'rank')} the efficiency is {efficiency}."
-    speedup = last.speedup.times(1 / first.ranks).text(formatting.number)
-    phrase = "are {} times as fast as" if series.mode is Scaling.STRONG else "do {} times as many samples a second as"
-    most, fewest = (formatting.count(world.ranks, "rank") for world in (last, first))
-    return f"{kept}: {most} {phrase.format(speedup)} {fewest}, an efficiency of {efficiency}."
-
-
-def pays(series: Series) -> str:
-    """The largest measured world that pays, as a sentence; empty if there is only one, or all are too noisy."""
-    if len(series.worlds) == 1 or series.largest.is_noisy:
-        return ""
-    if not series.reason:
-        return f"It pays up to {formatting.count(series.largest.ranks, 'rank')}, the largest world that was measured."
-    why = f"{series.reason[0].lower()}{series.reason[1:]}"
-    if series.pays_up_to == series.worlds[0].ranks:
-        return f"Beyond {formatting.count(series.pays_up_to, 'rank')} no benefit is proven: {why}"
-    return f"It pays up to {formatting.count(series.pays_up_to, 'rank')}: {why}"
-
-
 def target(found: Findings) -> list[str]:
-    """The cost of reaching the target, as a sentence; without a target, that of the whole training."""
+    """The cost of reaching the target, if there is one, as a sentence."""
     if not found.study.target:
-        return _whole_training(found)
-    of = f" of {found.names[found.choice.variant]}" if found.compares else ""
+        return []
     if not found.cheapest or not (cost := found.cheapest[1].node_hours):
-        return [f"No run{of} reached {found.study.target}."]
+        return [f"None of these runs reached the target, {found.study.target}."]
     series, world = found.cheapest
     others = [each.node_hours for one in found.lead for each in one.worlds if each is not world and each.node_hours]
-    clear = "" if all(cost.is_apart_from(other) for other in others) else ", though by no more than runs may differ"
-    reached = "" if world.reached == world.completed else f", in {world.reached} of {world.completed} runs"
+    clear = "" if all(cost.is_apart_from(other) for other in others) else ", though not by a significant margin"
+    reached = "" if world.reached == world.completed else f" Only {world.reached} of {world.completed} runs reached it."
+    where = f"{formatting.count(world.ranks, 'rank')} in {series.mode.value} scaling"
     return [
-        f"{found.study.target} is reached in {cost.text(formatting.node_hours)} with "
-        f"{formatting.count(world.ranks, 'rank')}{reached}, the fewest{of or ' of all that was measured'} "
-        f"({series.mode.value} scaling){clear}."
-    ]
-
-
-def _whole_training(found: Findings) -> list[str]:
-    """With the largest number of ranks that pays, in strong scaling if that was measured."""
-    series = found.lead[0]
-    world = series.at(series.pays_up_to)
-    if not world.training_steps or series.largest.is_noisy:
-        return []
-    took = world.seconds.times(world.training_steps)
-    of = f" of {found.names[series.variant]}" if found.compares else ""
-    where = f"{formatting.count(world.ranks, 'rank')} on {formatting.count(world.nodes, 'node')}"
-    return [
-        f"The whole training{of} takes {took.text(formatting.hours)} with {where} in {series.mode.value} "
-        f"scaling: {took.times(world.nodes / 3600).text(formatting.node_hours)}."
+        f"Reaching {found.study.target} costs {formatting.node_hours(cost.value)}"
+        f"{f' with {where}, the cheapest configuration{clear}' if others else f' with {where}'}.{reached}"
     ]
 
 
@@ -156,7 +132,9 @@ def batch(mode: Scaling, world: ScalingPoint) -> str:
         return "steps whose samples are not counted"
     if mode is Scaling.STRONG:
         return f"a global batch of {formatting.count(world.batch_size, 'sample')}"
-    return f"{formatting.count(world.batch_size // world.ranks, 'sample')} a rank"
+    sharing = world.runs[0].ranks_per_replica or 1
+    samples = formatting.count(world.batch_size * sharing // world.ranks, "sample")
+    return f"{samples} per {'replica' if sharing > 1 else 'rank'}"
 
 
 def ranks_in_words(sizes: Sequence[int]) -> str:
@@ -165,15 +143,5 @@ def ranks_in_words(sizes: Sequence[int]) -> str:
     return f"{formatting.listed([f'{size:,}' for size in ordered])} rank{'' if ordered == [1] else 's'}"
 
 
-def _where(found: Findings, world: ScalingPoint) -> str:
-    """The ranks of a world of the described variant, and the variant if there are several."""
-    name = [found.names[found.choice.variant]] if found.compares else []
-    return ", ".join([formatting.count(world.ranks, "rank"), *name])
-
-
-def _completed(found: Findings) -> KeyNumber:
-    asked = len(found.study.runs)
-    missing = len(found.unfinished)
-    return KeyNumber(
-        f"{asked - missing} of {asked}", "runs completed", "the others are listed below" if missing else ""
-    )
+def _where(found: Findings, size: str) -> str:
+    return f"{size}, {found.names[found.choice.variant]}" if found.compares else size

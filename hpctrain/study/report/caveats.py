@@ -3,46 +3,73 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from hpctrain import formatting
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.scaling import completed, estimate
+from hpctrain.study.verdict import Verdict, verdict_of
 
+_LOADED = 0.1  # share of the cores; launchers and the kernel take a little
 _FAR = 0.25  # relative error of a forecast from which on it is a caveat
 
 
-def caveats(found: Findings) -> Iterator[str]:
-    """Sentences, the most serious first; none if no run completed."""
+class Caveat(NamedTuple):
+    """For the user, with figures and advice; and for a reviewer, unless the paragraph says it anyway."""
+
+    warning: str
+    for_proposal: str = ""
+
+
+def caveats(found: Findings) -> Iterator[Caveat]:
+    """The most serious first; none if no run completed."""
     worlds = [world for series in found.series for world in series.worlds]
     if not worlds:
         return
     if not found.has_samples:
-        yield (
+        yield Caveat(
             "The script does not use run.loader, so its samples are not known. Speed-up and efficiency assume that "
-            "the ranks divide the work of a step; they are too low if each rank adds samples of its own."
+            "the ranks divide the work of a step; they are too low if each rank adds samples of its own.",
+            "The figures assume that a step does the same work at every size.",
         )
-    yield from _noise(found)
-    yield from _other_cores(found)
-    crowded = [world for world in worlds if world.is_crowded]
-    if crowded:
-        least = min(world.ranks for world in crowded)
+    loads = [run.other_load or 0.0 for world in worlds for run in world.runs]
+    if loaded := sum(load > _LOADED for load in loads):
+        some = "the runs" if loaded == len(loads) else f"{loaded} of the {len(loads)} runs"
+        yield Caveat(
+            f"Other programs used up to {max(loads):.0%} of the cores during {some}. Measure again on idle or "
+            "exclusive nodes before you quote these times.",
+            f"Other programs were using the machine during {some}, so times on dedicated nodes may differ.",
+        )
+    is_told = verdict_of(found.main)[0] is Verdict.NOISY
+    for text in _noise(found):
+        yield Caveat(text, "" if is_told else "Some of the times varied by more than a factor of two between runs.")
+    for text in _other_cores(found):
+        yield Caveat(text, "The number of cores per rank was not the same at all sizes, which affects the speed-up.")
+    if crowded := [world for world in worlds if world.is_crowded]:
+        least = formatting.count(min(world.ranks for world in crowded), "rank")
         most = max(world.ranks_per_core for world in crowded)
-        yield (
-            f"From {formatting.count(least, 'rank')} up there were more ranks than cores (up to {most:g} ranks on "
-            "a core): the cores then limit the speed-up, which says little about a machine with a core "
-            "for each rank."
+        yield Caveat(
+            f"From {least} up there were more ranks than cores (up to {most:g} ranks on a core): the cores then limit "
+            "the speed-up, which says little about a machine with a core for each rank.",
+            f"Runs with {least} or more had to share cores, so we draw no conclusions from them.",
         )
     if max(world.nodes for world in worlds) == 1:
-        yield "All ranks ran on one machine, so these runs show nothing about a network between nodes."
-    if min(world.completed for world in worlds) == 1:
-        yield "Some numbers rest on a single run, so their variation is unknown."
-    yield from _far_forecast(found)
-    if found.unfinished:
-        one = len(found.unfinished) == 1
-        yield (
-            f"{len(found.unfinished)} of {len(found.study.runs)} runs did not complete and "
-            f"{'is' if one else 'are'} in none of these numbers."
+        yield Caveat(
+            "All ranks ran on one machine, so these runs show nothing about a network between nodes.",
+            "Scaling across nodes remains to be measured." * (verdict_of(found.main)[0] is Verdict.SCALES),
         )
+    if min(world.completed for world in worlds) == 1:
+        which = "Some" if len(loads) > len(worlds) else "The"
+        yield Caveat(
+            f"{which} numbers rest on a single run, so their variation is unknown: add --repeats.",
+            f"{which} times come from single runs.",
+        )
+    for text in _far_forecast(found):
+        yield Caveat(text, f"The forecast misses a measured size by more than {_FAR:.0%}, so it is only a rough guide.")
+    if missing := len(found.unfinished):
+        verb = "is" if missing == 1 else "are"
+        text = f"Of {len(found.study.runs)} runs, {missing} did not complete and {verb} left out."
+        yield Caveat(text, text)
 
 
 def _noise(found: Findings) -> Iterator[str]:
@@ -61,8 +88,8 @@ def _noise(found: Findings) -> Iterator[str]:
         samples = f" and {formatting.count(batch, 'sample')}" if batch else ""
         yield (
             f"Repeated runs differ too much for conclusions: a step{of} with "
-            f"{formatting.count(ranks, 'rank')}{samples} takes "
-            f"{steps[worst].text(formatting.seconds)}. Measure again on an idle machine, with more steps."
+            f"{formatting.count(ranks, 'rank')}{samples} takes from {formatting.seconds(steps[worst].low)} to "
+            f"{formatting.seconds(steps[worst].high)}. Measure again on an idle machine, with more steps."
         )
 
 

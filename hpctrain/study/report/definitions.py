@@ -24,7 +24,8 @@ DEFINITIONS: Mapping[str, str] = {
     ),
     "Speed-up": (
         "p times the efficiency; p is ideal. In strong scaling it is the speed relative to one rank; in weak scaling, "
-        "the samples in the same time relative to one rank. If the smallest world has q ranks, its speed-up is q."
+        "the samples in the same time relative to one rank. If the smallest world has q ranks, its speed-up is q. "
+        "The paragraph and the tables for a form count from 1 at their smallest size: one full node, if possible."
     ),
     "It pays": (
         f"More ranks stop paying at the first world size at which the efficiency may be below {LEAST_EFFICIENCY:.0%} "
@@ -56,6 +57,14 @@ DEFINITIONS: Mapping[str, str] = {
         "The median step times the steps of an epoch, and of the whole training (training.epochs or "
         "training.max_steps). Start-up, evaluations and checkpoints are not included. Node-hours count whole nodes; "
         "core-hours and GPU-hours count the cores and GPUs that ranks use."
+    ),
+    "Model FLOP/s": (
+        "Operations in the matrix products, convolutions and attention of the forward and backward passes, on all "
+        "ranks. The optimizer and recomputed activations do not count."
+    ),
+    "Energy per sample": (
+        "The mean power of all nodes, divided by the samples a second. RAPL covers processors and memory, NVML the "
+        "GPUs in use, and Slurm what the site measures. All of them include other programs on the same hardware."
     ),
     "Memory per rank, sent per step": (
         "Largest peak of resident memory of any rank; largest number of bytes that any rank sends in a mean step. "

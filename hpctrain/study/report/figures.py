@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from hpctrain import formatting
@@ -26,7 +26,7 @@ class Drawing:
     """A figure of the report.
 
     Attributes:
-        section: of the page: "strong", "weak", "comparison" or "forecast".
+        section: of the page: "form", "strong", "weak", "comparison" or "forecast".
         name: of its files, without suffix.
         caption: description, as sentences.
         figure: the matplotlib figure.
@@ -40,6 +40,8 @@ class Drawing:
 
 def drawings(found: Findings) -> Iterator[Drawing]:
     """All of them."""
+    if found.series:
+        yield from (_for_form(series) for series in found.headline if series.unit == "node" and series.worlds[1:])
     for mode in MODES:
         if found.of_mode(mode):
             yield from _of_mode(found, mode)
@@ -49,6 +51,23 @@ def drawings(found: Findings) -> Iterator[Drawing]:
         forecasts = [(name, each) for name, each, _ in found.forecasts if each.scaling is mode]
         if forecasts:
             yield from _of_forecasts(mode, forecasts)
+
+
+def _for_form(series: Series) -> Drawing:
+    """On linear axes, which centres ask for."""
+    nodes, mode = [world.nodes for world in series.worlds], series.mode.value
+    figure, axes = charts.measured(
+        f"Speed-up, {mode} scaling", [replace(_curve("measured", series, series.gain), ranks=nodes)]
+    )
+    charts.ideal(axes, nodes, [size / nodes[0] for size in nodes])
+    charts.from_zero(axes)
+    axes.set_xscale("linear")
+    axes.set_xlim(0, 1.05 * nodes[-1])
+    axes.locator_params(axis="x", integer=True, nbins=8)
+    axes.set_xlabel("nodes")
+    axes.set_ylabel(f"times {series.size(series.worlds[0])}", color=QUIET, fontsize=9)
+    legend(figure, axes)
+    return Drawing("form", f"nodes-{mode}", "Speed-up against nodes, with intervals; dashed: ideal.", figure)
 
 
 def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:

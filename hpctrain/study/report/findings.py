@@ -12,6 +12,7 @@ from hpctrain import formatting
 from hpctrain.study.forecast import Forecast, Scaling
 from hpctrain.study.results import Study, StudyRun
 from hpctrain.study.scaling import ScalingPoint, Series, all_series
+from hpctrain.study.verdict import Verdict, verdict_of
 
 MODES = (Scaling.STRONG, Scaling.WEAK)
 _SETTINGS = re.compile(r" (?=[a-z_]\w*(?:\.\w+)+=)", re.ASCII)  # a value may contain blanks
@@ -116,6 +117,22 @@ class Findings:
         """All modes of the variant that is described first."""
         return tuple(series for series in self.series if series.variant == self.choice.variant)
 
+    @cached_property
+    def headline(self) -> tuple[Series, ...]:
+        """The same as centres want them: by nodes, if several were measured."""
+        return tuple(series.by_nodes() for series in self.lead)
+
+    @cached_property
+    def main(self) -> Series:
+        """The one of these that gives the sizes of jobs: the first that scales, or else that allows a conclusion."""
+        order = {Verdict.SCALES: 0, Verdict.NOISY: 2, Verdict.CROWDED: 2, Verdict.ONE_SIZE: 3}
+        return min(self.headline, key=lambda series: order.get(verdict_of(series)[0], 1))
+
+    @property
+    def subject(self) -> str:
+        """The name of the job, and of the described variant."""
+        return self.study.name + (f" ({self.names[self.choice.variant]})" if self.compares else "")
+
     @property
     def cheapest(self) -> tuple[Series, ScalingPoint] | None:
         """The world in which the described variant reaches the target in the fewest node-hours; worlds in which all
@@ -169,24 +186,17 @@ class Findings:
         return label if label and alone else ": ".join(filter(None, [label, str(found)]))
 
     @property
-    def machine(self) -> str:
-        """Nodes, processors and MPI, as a part of a sentence."""
-        nodes = self.study.environment.get("nodes") or []
-        used = max((run.nodes for run in self.study.runs if run.status == "completed"), default=len(nodes))
-        mpi = self.study.environment.get("mpi")
-        kinds = list(dict.fromkeys(map(_node_in_words, nodes)))
-        details = "; ".join(filter(None, [" or ".join(kinds), mpi]))
-        return f"{formatting.count(used, 'node')}{' of this kind' if used > 1 and kinds else ''} ({details})".replace(
-            " ()", ""
-        )
+    def node(self) -> str:
+        """The hardware of a node, as a part of a sentence; empty if it is not known."""
+        return " or ".join(dict.fromkeys(map(_node_in_words, self.study.environment.get("nodes") or [])))
 
 
 def _node_in_words(node: Mapping[str, Any]) -> str:
-    """E.g. "AMD EPYC, 2 cores, 23.5 GiB of memory, 4 NVIDIA A100"."""
+    """E.g. "AMD EPYC, 2 cores, 24 GiB of memory, 4 NVIDIA A100"."""
     return ", ".join([
         str(node.get("cpu", "unknown processor")),
         formatting.count(int(node.get("cores", 0)), "core"),
-        f"{formatting.binary_size(node.get('memory_bytes', 0))} of memory",
+        f"{node.get('memory_bytes', 0) / 2**30:,.0f} GiB of memory",
         *_gpus_in_words(node.get("gpus") or ()),
     ])  # fmt: skip
 

@@ -1,114 +1,153 @@
-"""Paragraph for a compute-time proposal, written from a study's numbers.
-
-It states the runs and the machine, the scaling, its uncertainty, and the caveats.
-"""
+"""Paragraph for a compute-time proposal, in the voice of the applicant: method, result, plan and caveats."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from hpctrain import formatting
-from hpctrain.study.forecast import LEAST_EFFICIENCY, Forecast, Scaling
+from hpctrain.study.forecast import Forecast, Scaling
 from hpctrain.study.grade import Grade
-from hpctrain.study.report.answer import choice, ranks_in_words, scaling, target
+from hpctrain.study.report.answer import batch, choice, target
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.scaling import FEWEST_FOR_BOOTSTRAP, Series
+from hpctrain.study.scaling import FEWEST_FOR_BOOTSTRAP, ScalingPoint, Series
+from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
 
 _LIMITS = {
-    "compute": "computing that does not shrink as ranks are added",
+    "compute": "the computation itself",
     "optimizer": "the optimizer's update",
     "data": "preparing batches",
     "communication": "communication",
     "waiting": "waiting for slower ranks",
-    "other": "work other than computing and communication",
+    "other": "work other than computation and communication",
 }
+_NEARLY_IDEAL = 0.9  # an efficiency that needs no explanation
 
 
 def paragraph(found: Findings) -> str:
     """The whole of it."""
     if not found.series:
-        return f"{_what_ran(found)} No run completed, so scaling is unknown."
+        return f"No run of {found.study.name} completed, so its scaling is unknown."
+    is_alike = len({(series.worlds[0].batch_size, len(series.conclusive) > 1) for series in found.headline}) == 1
+    told = [found.main] if is_alike and len(found.main.conclusive) == 1 else found.headline  # else it says all twice
     sentences = [
-        _what_ran(found),
-        *([f"Of these, {choice(found)}"] if found.compares else []),
-        *(sentence for series in found.lead for sentence in (scaling(found, series), *_limit(series))),
-        *_certainty(found),
-        *_sensible(found),
-        *_forecasts(found),
+        _method(found),
+        *([f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []),
+        *(sentence for series in told for sentence in (_result(series), *_limit(series, found.main))),
+        *_plan(found),
         *target(found),
-        *caveats(found),
+        *_forecasts(found),
+        *(caveat.for_proposal for caveat in caveats(found)),
     ]
-    return " ".join(sentences)
+    return " ".join(filter(None, sentences))
 
 
-def _what_ran(found: Findings) -> str:
-    study = found.study
-    version = study.environment.get("hpctrain", "")
-    what = "; ".join(line.strip().rstrip(".") for line in study.description)
-    name = f"{study.name} ({what})" if what else study.name
-    done = [run.ranks for run in study.runs if run.status == "completed"] or [run.ranks for run in study.runs]
-    repeats = len({run.repeat for run in study.runs})
-    variants = (
-        f", in {len(found.names)} variants ({formatting.listed(list(found.names.values()))})" if found.compares else ""
-    )
+def _method(found: Findings) -> str:
+    series = found.main
+    first, last = series.worlds[0], series.worlds[-1]
+    where = series.size(last)
+    if first is not last:
+        where = f"{series.count(first):,} {'and' if len(series.worlds) == 2 else 'to'} {where}"
+    if series.unit == "rank":
+        where += " of a single node" if last.nodes == 1 else f", on up to {last.nodes:,} nodes"
+    node = f" ({'per node: ' * (last.nodes > 1)}{found.node})" if found.node else ""
+    facts = found.study.environment
+    software = f"hpctrain {facts.get('hpctrain', '')}".strip()
+    software += f" and {facts['mpi']}" if "MPI" in str(facts.get("mpi")) else ""
+    repeats = {world.completed for each in found.headline for world in each.worlds}
+    medians = f" Times are medians of {'at least ' * (len(repeats) > 1)}{min(repeats)} runs." * (min(repeats) > 1)
+    return f"We measured the training of {found.study.name} on {where}{node}, using {software}.{medians}"
+
+
+def _result(series: Series) -> str:
+    (verdict, world), first = verdict_of(series), series.worlds[0]
+    base, size, gain = series.size(first), series.size(world), series.gain(world)
+    before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
+    if verdict in (Verdict.ONE_SIZE, Verdict.CROWDED):
+        rate = formatting.number(first.samples_per_second.value)
+        step = f"A step of {formatting.count(first.batch_size, 'sample')}" if first.batch_size else "A step"
+        took = f"{step} takes {before}" + f" on {base}" * (verdict is Verdict.CROWDED)
+        took += f", and the job processes {rate} samples per second" * bool(first.batch_size)
+        return f"{took}. We have not yet measured how it scales{' to more cores' * (verdict is Verdict.CROWDED)}."
+    opening = f"In {series.mode.value} scaling" + f", with {batch(series.mode, first)}" * bool(first.batch_size)
+    if verdict is Verdict.NOISY:
+        return (
+            f"{opening}, the times varied too much between runs to draw a conclusion: the parallel efficiency on "
+            f"{size} could be anywhere from {world.efficiency.low:.0%} to {world.efficiency.high:.0%}."
+        )
+    is_strong = first.batch_size == world.batch_size
+    if verdict in (Verdict.FLAT, Verdict.SLOWER):
+        effect = "makes the training slower" if verdict is Verdict.SLOWER else "brings little or no gain"
+        shown = f"a step takes {before} on {base} and {after} on {size}"
+        if not is_strong:
+            few, many = (formatting.number(each.batch_size / each.seconds.value) for each in (first, world))
+            shown = f"the throughput is {few} samples per second on {base} and {many} on {size}"
+        return f"{opening}, adding {series.unit}s {effect}: {shown}."
+    shown = f"{size} process {gain.value:,.1f} times as many samples per second as {base},"
+    if is_strong:
+        shown = f"the time per step falls from {before} on {base} to {after} on {size}, a speed-up of {gain.value:,.1f}"
     return (
-        f"{name} was trained with {f'hpctrain {version}'.strip()} on {found.machine}, with {ranks_in_words(done)}, "
-        f"{'once' if repeats == 1 else f'{repeats} times'} each{variants}."
+        f"{opening}, {shown} at a parallel efficiency of {'only ' * (verdict is Verdict.COSTLY)}{_efficiency(world)}."
     )
 
 
-def _limit(series: Series) -> Iterator[str]:
-    found = series.limit()
-    if found is not None:
-        told_apart = found.part != "communication" or any(world.parts["waiting"] for world in series.worlds)
-        yield (
-            f"Of the time that a step of {formatting.count(found.ranks, 'rank')} takes beyond the ideal, "
-            f"{formatting.percent(found.share)} is {_LIMITS[found.part]}"
-            f"{'' if told_apart else ', in which waiting for slower ranks is included'}."
-        )
+def _efficiency(world: ScalingPoint) -> str:
+    kind = "90% interval" if world.efficiency.num_runs >= FEWEST_FOR_BOOTSTRAP else "range"
+    return world.efficiency.text(formatting.percent).replace("(", f"({kind}: ")
 
 
-def _certainty(found: Findings) -> Iterator[str]:
-    """The meaning of the intervals, if there are any."""
-    fewest = min(world.completed for series in found.lead for world in series.worlds)
-    if fewest >= FEWEST_FOR_BOOTSTRAP:
-        yield "Numbers in brackets are 90% bootstrap intervals over repeated runs."
-    elif fewest > 1:
-        yield f"Numbers in brackets are the range of as few as {fewest} runs, which is no measure of certainty."
+def _limit(series: Series, main: Series) -> Iterator[str]:
+    """Where scaling ends, and for the main series why."""
+    verdict, world = verdict_of(series)
+    if verdict is Verdict.SCALES and (beyond := [each for each in series.conclusive if each.ranks > world.ranks]):
+        share = beyond[0].efficiency.value
+        verb = "drops to" if share < world.efficiency.value else "is less certain, at about"
+        yield f"On {series.size(beyond[0])} the efficiency {verb} {formatting.percent(share)}."
+    limit = series.limit() if series is main and verdict is not Verdict.NOISY else None
+    if limit and series.at(limit.ranks).efficiency.value < _NEARLY_IDEAL:
+        has_waiting = limit.part == "communication" and not any(each.parts["waiting"] for each in series.worlds)
+        yield f"The largest loss is in {_LIMITS[limit.part]}{', including waits for slower ranks' * has_waiting}."
 
 
-def _sensible(found: Findings) -> Iterator[str]:
-    """The number of ranks to apply for, by the rule of the forecasts, or a sentence that the runs do not show it."""
-    sizes, unknown = [], []
-    for series in found.lead:
-        if len(series.conclusive) == 1:
-            unknown.append(f"{series.mode.value} scaling")
-            continue
-        best, end = series.at(series.pays_up_to), "" if series.reason else " (the largest measured)"
-        where = f"{formatting.count(best.ranks, 'rank')} on {formatting.count(best.nodes, 'node')}"
-        sizes.append(f"{where}{end} in {series.mode.value} scaling")
-    if unknown:
-        yield f"These runs do not show how many ranks are sensible in {formatting.listed(unknown)}."
-    if sizes:
-        yield (
-            f"It is sensible to ask for up to {formatting.listed(sizes)}, by the rule that a rank does at least "
-            f"{LEAST_EFFICIENCY:.0%} of the work that it does in the smallest world."
-        )
+def _plan(found: Findings) -> Iterator[str]:
+    """The size of production runs and the cost of one, as far as the runs justify them."""
+    series = found.main
+    verdict, (_, typical, largest) = verdict_of(series)[0], job_sizes(series).values()
+    if verdict is Verdict.NOISY:
+        yield "We will repeat the measurement before we choose a job size."
+        return
+    if verdict is Verdict.SCALES:
+        grows = ", with a batch that grows with the job" * (series is not found.headline[0])
+        most = f", and the largest on {series.size(largest)}" * (largest is not typical)
+        yield f"We therefore plan to run {'most' if most else 'our'} jobs on {series.size(typical)}{most}{grows}."
+    elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
+        yield f"We therefore plan to run each training on {series.size(typical)}, and independent ones side by side."
+    if typical.training_steps and not found.study.target:
+        seconds = typical.setup_seconds + typical.training_steps * typical.seconds.value
+        hours = seconds * typical.nodes / 3600
+        cost = f" and costs {formatting.node_hours(hours)}" * (hours >= 0.1 and typical.nodes > 1)
+        where = f" on {series.size(typical)}" * (largest is not typical)
+        yield f"A full training of {typical.training_steps:,.0f} steps{where} takes about {_roughly(seconds)}{cost}."
+
+
+def _roughly(seconds: float) -> str:
+    if seconds >= 5400:
+        return f"{round(seconds / 3600, 1 if seconds < 36000 else 0):,g} hours"
+    return f"{seconds / 60:.0f} minutes" if seconds >= 90 else formatting.count(max(round(seconds), 1), "second")
 
 
 def _forecasts(found: Findings) -> Iterator[str]:
     """Forecasts of the described variant, one for each mode."""
-    variant = found.lead[0].variant
+    variant = found.main.variant
     by_mode: dict[Scaling, Forecast] = {}
     for forecast in found.study.forecasts.get(variant, ()):
         by_mode.setdefault(forecast.scaling, forecast)
-    if not by_mode:
+    if not by_mode or verdict_of(found.main)[0] is Verdict.NOISY:
         return
-    link = f" (link between nodes: {found.study.link})" if found.study.link else ""
-    ends = formatting.listed([_end(forecast) for forecast in by_mode.values()])
-    of = f" of {found.names[variant]}" if found.compares else ""
-    yield f"A cost model fitted to these runs{of}{link} forecasts that {ends}."
+    link = found.study.link.partition(" (")[0]
+    assuming = f", assuming {link} between nodes," * (link not in ("", "as measured"))
+    ends = ", and that ".join(map(_end, by_mode.values()))
+    yield f"A performance model fitted to these runs{assuming} forecasts that {ends}."
     if variant in found.study.fits:
         yield left_out(found.study.fits[variant].left_out)
 
@@ -116,20 +155,20 @@ def _forecasts(found: Findings) -> Iterator[str]:
 def _end(forecast: Forecast) -> str:
     """The largest world that pays, as a part of a sentence."""
     mode = f"{forecast.scaling.value} scaling"
-    if not forecast.pays_up_to:
-        return f"{mode} pays nowhere"
-    point = next(each for each in forecast.points if each.case.allocation.world_size == forecast.pays_up_to)
-    nodes = formatting.count(point.case.allocation.num_nodes, "node")
-    efficiency = formatting.interval(*point.efficiency, formatting.percent)
-    ranks = formatting.count(forecast.pays_up_to, "rank")
-    return f"{mode} pays up to {ranks} on {nodes}, with an efficiency of {efficiency}"
+    first, *larger = (point.case.allocation for point in forecast.points)
+    last = next((place for place in larger if place.world_size == forecast.pays_up_to), None)
+    if last is None:
+        return f"larger jobs are not efficient in {mode}"
+    size = f"{last.num_nodes:,} nodes" if last.num_nodes > 1 else f"{last.world_size:,} ranks"
+    base = "a single rank" if first.world_size == 1 else f"{first.world_size:,} ranks"
+    return f"{mode} keeps at least half the efficiency of {base} up to {size}"
 
 
 def left_out(checked: Grade) -> str:
     """How far the model was off where it could be checked, as a sentence."""
     if not checked.rows:
-        return "No run could be left out to check the model, so its error is unknown."
+        return "There were too few runs to check the model, so its error is unknown."
     return (
-        "Where one run was left out and predicted from the others, the median error was "
-        f"{formatting.percent(checked.median_error)} and the worst {formatting.percent(checked.worst_error)}."
+        f"On runs that were left out of the fit, its median error was {formatting.percent(checked.median_error)} and "
+        f"its largest {formatting.percent(checked.worst_error)}."
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import isnan
 from typing import Any
@@ -14,6 +14,7 @@ from hpctrain.study.forecast import Forecast, Scaling
 from hpctrain.study.report.findings import Findings, VariantForecast
 from hpctrain.study.scaling import PARTS, ScalingPoint, Series
 
+UNKNOWN = "not known"
 _STEP = ("compute", "waiting", "communication", "data", "other")
 """The parts of a forecast's step, as fields of `StepTime`."""
 
@@ -26,6 +27,11 @@ class Table:
     head: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
     note: str = ""
+
+
+def if_known(value: float, write: Callable[[float], str]) -> str:
+    """The cell of a figure that is 0 where runs lack it."""
+    return write(value) if value else UNKNOWN
 
 
 def of_mode(found: Findings, mode: Scaling) -> list[Table]:
@@ -140,10 +146,12 @@ def _head(first: str, target: str) -> tuple[str, ...]:
         "step",
         "90% of steps within",
         "samples/s",
+        "model FLOP/s",
         "speed-up",
         "efficiency",
         "memory per rank",
         "sent per step",
+        "energy per sample",
         "start-up",
         *([f"to {target}"] if target else []),
     )
@@ -157,10 +165,12 @@ def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
         world.seconds.text(formatting.seconds),
         formatting.seconds(world.p90_seconds),
         world.samples_per_second.text(formatting.number) if world.batch_size else "not known",
+        if_known(world.median("model_flops_per_second"), formatting.flops),
         world.speedup.text(formatting.number),
         world.efficiency.text(formatting.percent),
         formatting.binary_size(world.peak_rss_bytes),
         formatting.binary_size(world.sent_bytes),
+        if_known(world.energy("joules_per_sample"), lambda each: f"{formatting.energy(each)} ({world.energy_source})"),
         formatting.seconds(world.startup_seconds),
     )
     return (*cells, _cost(world)) if target else cells

@@ -3,6 +3,7 @@
 report.html        all in one file: styles and figures are in it, and nothing is fetched
 report.md          the same words and tables; its figures are the files
 figures/NAME.svg   and figures/NAME.png
+tables/NAME.csv    and tables/NAME.tex: those for the form of a centre
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from hpctrain import formatting
 from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.plotting import drawable, glyphs_of_the_viewer, plain_matplotlib
 from hpctrain.printable import one_line, printable
-from hpctrain.study.report import answer, markdown, proposal, tables
+from hpctrain.study.report import answer, form, markdown, proposal, tables
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.definitions import DEFINITIONS
 from hpctrain.study.report.figures import Drawing, drawings
@@ -59,6 +60,9 @@ def write_report(study: Study, out: Path) -> None:
         (out / "figures").mkdir(parents=True, exist_ok=True)
         with plain_matplotlib(RC):
             drawn = _write_figures(found, out / "figures")
+        (out / "tables").mkdir(exist_ok=True)
+        for name, text in form.form_files(found):
+            write_whole(out / "tables" / name, text.encode())
         for name, text in _pages(found, drawn).items():
             write_whole(out / name, text.encode())
     except OSError as error:
@@ -167,7 +171,8 @@ def _content(found: Findings, drawn: list[Drawn]) -> dict[str, Any]:
         "question": answer.question(found),
         "period": formatting.period(found.study.began, found.study.ended),
         "answer": answer.answer(found),
-        "caveats": list(caveats(found)),
+        "caveats": [caveat.warning for caveat in caveats(found)],
+        "form": list(form.form_tables(found).values()),
         "key_numbers": answer.key_numbers(found),
         "paragraph": proposal.paragraph(found),
         "modes": [(mode.value, tables.of_mode(found, mode)) for mode in found.modes],

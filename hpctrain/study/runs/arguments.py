@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from hpctrain.launch.slurm.site import add_site_flags, site_of
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import shell_line
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
-from hpctrain.study.runs.options import ForecastOptions, StudyOptions
+from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions
 from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.variants import variants_of
@@ -40,10 +41,11 @@ Afterwards, with the directory DIR of a study:
   python -m hpctrain.study report DIR     write the report again
   python -m hpctrain.study grade DIR      fit the small runs, predict the large ones, and compare
   python -m hpctrain.study forecast DIR   forecast larger worlds
+  python -m hpctrain.study request DIR    compute the hours to apply for
 """
 _EPILOG = """\
 Exit codes: 0 all runs completed; 1 some did not; 2 bad input; 75 stopped on request, and can be continued.
-See docs/howto/scaling-study.md."""
+See docs/studies.md."""
 _FOR_SUBMIT = ("time", "nodes", "site", "partition", "account", "cores_per_rank", "gpus_per_node", "mail", "option")
 
 
@@ -61,7 +63,7 @@ class ExistingStudy:
     """Arguments of a command on the existing study in `out`.
 
     Attributes:
-        what: "continue", "report", "grade" or "forecast".
+        what: "continue", "report", "grade", "forecast" or "request".
         ranks: continue: run only these world sizes (default: all); grade: fit these (default: all but the largest).
         forecast: fields of `ForecastOptions` that replace those of the study.
     """
@@ -70,6 +72,9 @@ class ExistingStudy:
     out: Path
     ranks: tuple[int, ...] = ()
     forecast: Mapping[str, Any] = field(default_factory=dict)
+    request: RequestOptions | None = None
+    data: tuple[Path, ...] = ()
+    trust_dir: bool = False
 
 
 def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
@@ -170,7 +175,13 @@ def _new_parser() -> Parser:
 def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
     parser = Parser(f"{_PROGRAM} {what}", description=_OLD[what])
     parser.add_argument("out", type=Path, metavar="DIR", help="directory of a study")
+    parser.set_defaults(ranks=(), data=(), trust_dir=False)
+    if what == "request":
+        return _request(parser, arguments)
+    if what == "report":
+        parser.add_argument("--data", type=Path, nargs="+", metavar="PATH", help="the data set (default: data.path)")
     if what == "continue":
+        parser.add_argument("--trust-dir", action="store_true", help="continue although strangers can write DIR")
         parser.add_argument("--ranks", type=_sizes, default=(), metavar="1,2,4", help="run only these world sizes")
     elif what == "grade":
         parser.add_argument(
@@ -184,7 +195,46 @@ def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
     else:
         _add_forecast(parser)
     given = parser.parse_args(arguments)
-    return ExistingStudy(what, given.out, getattr(given, "ranks", ()), _forecast(given) if "link" in given else {})
+    forecast = _forecast(given) if "link" in given else {}
+    return ExistingStudy(what, given.out, given.ranks, forecast, data=tuple(given.data), trust_dir=given.trust_dir)
+
+
+def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:
+    add = parser.add_argument
+    add("--largest", type=positive, metavar="NODES", help="nodes of the largest job (default: as in the report)")
+    add("--typical", type=positive, metavar="NODES", help="add jobs of this size")
+    add("--smallest", type=positive, metavar="NODES", help="add jobs of this size")
+    add("--runs", type=_counts, default=(1,), metavar="N", help="runs of each size; or 50,20,2, the smallest first")
+    add("--steps", type=_whole, default=0, metavar="N", help="steps of a run, e.g. 1e6 (default: as in the job)")
+    add("--margin", type=count, default=10, metavar="PERCENT", help="added to the hours (default: 10)")
+    add("--mode", choices=[mode.value for mode in Scaling], help="default: that of the jobs in the report")
+    add("--variant", default="", metavar="NAME", help="default: the one that the report describes")
+    add("--link", default="", help="link between nodes (default: as in the study, or else hdr200)")
+    add("--ranks-per-node", type=positive, default=0, metavar="N", help="default: as measured")
+    for unit in ("cores", "gpus"):
+        add(f"--{unit}-per-node", type=positive, default=0, metavar="N", help="that the centre charges for")
+    given = vars(parser.parse_args(arguments))
+    nodes = {name: given[name] for name in ("smallest", "typical", "largest") if given[name]}
+    if [*nodes.values()] != sorted(nodes.values()):
+        raise InputError(f"{' '.join(f'--{name} {size}' for name, size in nodes.items())}: these are not in order")
+    if len(given["runs"]) not in (1, len(nodes)):
+        raise InputError(
+            "--runs takes one number, or one for each of --smallest, --typical and --largest that is given"
+        )
+    given |= {"nodes": nodes, "mode": given["mode"] and Scaling(given["mode"]), "link": _link(given["link"])}
+    options = RequestOptions(**{each.name: given[each.name] for each in fields(RequestOptions)})
+    return ExistingStudy("request", given["out"], request=options)
+
+
+def _whole(text: str) -> int:
+    with suppress(ValueError):
+        if (number := float(text)) >= 1 and number.is_integer():
+            return int(number)
+    raise argparse.ArgumentTypeError(f"{text} is not a whole number of at least 1, such as 20 or 1e6")
+
+
+def _counts(text: str) -> tuple[int, ...]:
+    return tuple(map(_whole, text.split(",")))
 
 
 def _add_forecast(parser: Parser) -> None:
@@ -208,6 +258,7 @@ def _forecast(given: argparse.Namespace) -> dict[str, Any]:
 
 
 _OLD = {
+    "request": "Compute the node-, core- and GPU-hours of planned runs, and show the arithmetic.",
     "continue": "Run the missing and failed runs of a study, and write its report.",
     "report": "Write the report of a study again, from its existing runs.",
     "grade": "Fit the small runs of a study, predict the larger ones, and compare with the measured times.",

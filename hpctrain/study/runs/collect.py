@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import cache
 from math import prod
 from pathlib import Path
 from typing import Any
 
 from hpctrain.costs.links import LINKS, link_of
 from hpctrain.errors import InputError
+from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_log import RunLog
 from hpctrain.study.fit import Fit, fit
 from hpctrain.study.forecast import Forecast, Scaling, forecast, world_sizes
 from hpctrain.study.measurement import Measurement
-from hpctrain.study.results import Study
+from hpctrain.study.results import FileCount, StorageUse, Study
+from hpctrain.study.runs.file_sizes import count_data, count_files
 from hpctrain.study.runs.finished import FinishedRun, merged
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.read import finished_run
@@ -71,10 +74,11 @@ class MeasuredRuns:
             self.notes.append(f"{f'{variant} is' if variant else 'The runs are'} not fitted: {problems[0][1]}.")
 
 
-def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) -> Study:
+def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, data: Sequence[Path] = ()) -> Study:
     """The current state of the study.
 
-    Forecasts are those of `asked`, or of the plan. Raises SettingsError for a link that there is not.
+    Forecasts are those of `asked`, or of the plan. `data` replace the data set that the job names.
+    Raises SettingsError for a link that there is not.
     """
     asked = asked or plan.forecast
     measured = MeasuredRuns.of(plan, out)
@@ -82,6 +86,11 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) ->
     forecasts, refused = forecast_all(fits, measured, asked)
     runs = read_all(plan, out)
     of_script = notes_on_batches(runs) if plan.script else ()
+    finished = {planned.directory: run for planned, run in measured.finished}
+    counted = count_files(data) if data else None
+    if data and counted is None:
+        raise InputError(f"--data {shell_line(map(str, data))}: a file or folder does not exist, or cannot be listed")
+    storage = cache(lambda directory: _storage(plan, finished[directory], counted))
     return Study(
         name=plan.name,
         description=tuple(_description(measured)),
@@ -91,6 +100,7 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) ->
         target=plan.target,
         runs=tuple(runs),
         environment=measured.finished[-1][1].environment if measured.finished else {},
+        storage=lambda run: storage(run.directory),
         fits=fits,
         forecasts=forecasts,
         link=_link_in_words(asked.link) if forecasts else "",
@@ -104,10 +114,29 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None) ->
     )
 
 
+def _storage(plan: StudyPlan, run: FinishedRun, data: FileCount | None) -> StorageUse:
+    job, folder, saves = run.job, run.run_dir.checkpoints, run.job.checkpoint
+    if data is None and (job.data.path or not (plan.script or job.task.factory)):
+        data = count_data([job.data.path, job.data.test_path], plan.folder)
+    newest = sorted(folder.glob("step-*"))[-1:]
+    every = [
+        f"{number:,g} {unit}"
+        for number, unit in ((saves.every_steps, "steps"), (saves.every_minutes, "minutes"))
+        if number
+    ]
+    return StorageUse(
+        data,
+        count_files(newest) if newest else None,
+        count_files(path for path in run.run_dir.path.iterdir() if path != folder),
+        saves.keep + bool(saves.keep_best),
+        f"A job writes a checkpoint every {' or '.join(every) or '1 to 30 minutes'}, and reads one when it restarts.",
+    )
+
+
 def forecast_all(
-    fits: Mapping[str, Fit], measured: MeasuredRuns, asked: ForecastOptions
+    fits: Mapping[str, Fit], measured: MeasuredRuns, asked: ForecastOptions, ranks: Sequence[int] = ()
 ) -> tuple[dict[str, tuple[Forecast, ...]], list[str]]:
-    """The forecasts that can be made, by variant, and of each other one why not."""
+    """The forecasts that can be made, by variant, and of each other one why not. `ranks`: only these sizes."""
     link = link_of(asked.link) if asked.link else None
     found: dict[str, tuple[Forecast, ...]] = {}
     refused = []
@@ -116,7 +145,7 @@ def forecast_all(
         largest = max((run for _, run in runs), key=lambda run: run.allocation.world_size)
         ranks_per_node = asked.ranks_per_node or largest.allocation.local_size
         sharing = prod(degree for _, degree in largest.mesh)
-        sizes = world_sizes(ranks_per_node, asked.largest, sharing)
+        sizes = ranks or world_sizes(ranks_per_node, asked.largest, sharing)
         if not sizes:
             refused.append(f"No forecast{f' of {variant}' if variant else ''}: a model takes {sharing} ranks.")
             continue

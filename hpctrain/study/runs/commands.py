@@ -12,19 +12,22 @@ from pathlib import Path
 
 from hpctrain.access import Access
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
+from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.launch.slurm.resources import this_python
 from hpctrain.printable import say, shell_line
+from hpctrain.run_dir.trust import check_writers
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
 from hpctrain.study.runs.launch import command_of, find_launcher, launch, settings_of_launch
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
+from hpctrain.study.runs.request import request_text
 from hpctrain.study.runs.run_missing import Launch, read_all, run_missing
 from hpctrain.study.runs.slurm_jobs import base_batch, jobs_of, keep_nodes, launcher_of, submit
-from hpctrain.study.runs.study_plan import StudyPlan, keep_plan, make_plan, read_plan
+from hpctrain.study.runs.study_plan import STUDY, StudyPlan, keep_plan, make_plan, read_plan
 from hpctrain.study.runs.texts import forecast_text, grade_text
 
 _STOPPING = (signal.SIGTERM, signal.SIGUSR1)  # sent by Slurm some time before the limit
@@ -43,6 +46,7 @@ def run_new(new: NewStudy, start: Launch = launch) -> int:
     job = asked.load_job()
     _check_script(asked, has_this_python=not asked.launcher)
     as_asked = make_plan(asked, launcher, shlex.quote(sys.executable), settings_of_launch(asked, job, launcher))
+    _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
     if new.dry_run:
         say("\n".join(command_of(plan, planned, asked.out) for planned in plan.in_turns()))
@@ -62,10 +66,13 @@ def submit_new(new: NewStudy) -> int:
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds
     as_asked = make_plan(asked, launcher_of(base, new.slurm.site), Path(base.python).name, each_run)
+    _check_writers(job.run, asked.out)
     plan = continued(as_asked, asked.out)
     rows = read_all(plan, asked.out)
     missing = [planned for planned, row in zip(plan.runs, rows, strict=True) if row.status != "completed"]
-    jobs = jobs_of(plan, missing, base, new.slurm.site, asked.out)
+    jobs = [
+        replace(each, trust_dir=job.run.trust_dir) for each in jobs_of(plan, missing, base, new.slurm.site, asked.out)
+    ]
     if new.dry_run:
         say("\n".join(job.text() for job in jobs), end="")
         return 0
@@ -74,10 +81,18 @@ def submit_new(new: NewStudy) -> int:
     if not jobs:
         _report(plan, asked.out, plan.forecast)
         return 0
+    _check_writers(job.run, asked.out)  # as each job will, after its wait in the queue
     submit(jobs, asked.out, say)
     folder = shell_line([str(asked.out)])
     say(f"each job updates {asked.out}/report.html; `python -m hpctrain.study report {folder}` does so too")
     return 0
+
+
+def _check_writers(run: Run, out: Path, option: str = "run.trust_dir=true") -> None:
+    """study.json has lines of shell, and the records of runs name code. Reports and requests run none of it."""
+    if (out / STUDY).exists():
+        patterns = (STUDY, "logs", "runs", "runs/*", "runs/*/job.json")
+        check_writers(run, out, (path for pattern in patterns for path in out.glob(pattern)), "study", option)
 
 
 def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:
@@ -94,19 +109,25 @@ def ask_old(old: ExistingStudy, start: Launch = launch) -> int:
     if not asked.modes and (old.forecast or old.what == "forecast"):  # its options request one
         asked = replace(asked, modes=tuple(dict.fromkeys(planned.mode for planned in plan.runs)))
     match old.what:
+        case "request" if old.request:
+            say(request_text(plan, old.out, old.request))
         case "continue":
+            trust = {"trust_dir": old.trust_dir}  # never by the study's own word
+            _check_writers(Run.model_validate(trust), old.out, "--trust-dir")
             if unknown := set(old.ranks) - {planned.ranks for planned in plan.runs}:
                 raise DataError(f"{old.out} has no runs with {', '.join(map(str, sorted(unknown)))} ranks")
             plan = as_it_is_here(plan, old.out)
             out = old.out if Path(plan.folder) == Path.cwd() else old.out.resolve()
             with chdir(plan.folder):
                 plan = continued(plan, out, plan)
+                for planned in {planned.variant: planned for planned in plan.runs}.values():  # it may be private
+                    _check_writers(plan.load_job(planned).run.model_copy(update=trust), out, "--trust-dir")
                 if job_id := slurm_job_id():
                     keep_nodes(out, job_id, say)
                 with _alone(out, Access()):  # it keeps its permissions
                     return _run(plan, out, start, old.ranks)
         case "report":
-            _report(plan, old.out, asked)
+            _report(plan, old.out, asked, old.data)
         case "grade":
             say(grade_text(plan, old.out, old.ranks), end="")
         case _:
@@ -157,8 +178,8 @@ def _try_to_report(plan: StudyPlan, out: Path, rows: Sequence[StudyRun]) -> None
         say(f"no report: {problem}")
 
 
-def _report(plan: StudyPlan, out: Path, asked: ForecastOptions) -> None:
+def _report(plan: StudyPlan, out: Path, asked: ForecastOptions, data: Sequence[Path] = ()) -> None:
     from hpctrain.study.report.write import write_report  # uses matplotlib, whose import is slow
 
-    write_report(collect(plan, out, asked), out)
+    write_report(collect(plan, out, asked, data), out)
     say(f"the report is {out}/report.html, its numbers are in {out}/results.csv")

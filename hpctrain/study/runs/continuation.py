@@ -118,7 +118,7 @@ def _other_settings_of_script(plan: StudyPlan, there: StudyPlan, out: Path) -> l
         if earlier := started.get(planned.directory):
             now, then = (dict(setting.partition("=")[::2] for setting in run.settings) for run in (planned, earlier))
             then.setdefault("checkpoint.automatic", "false")  # releases without it made no such checkpoints
-            changed = (name for name in {**now, **then} if now.get(name) != then.get(name))
+            changed = (name for name in {**now, **then} if now.get(name) != then.get(name) and name not in OF_ONE_START)
             differences += [f"{name} is {now.get(name)!r}, and was {then.get(name)!r}" for name in changed]
     return [*dict.fromkeys(differences)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +28,28 @@ class ForecastOptions:
     link: str = ""
     ranks_per_node: int = 0
     largest: int = LARGEST_WORLD
+
+
+@dataclass(frozen=True)
+class RequestOptions:
+    """The options of `study request`; 0, None or empty: as in the study.
+
+    Attributes:
+        nodes: of the "smallest", "typical" and "largest" job, as far as they are given.
+        runs: of each of these, or one number for all.
+        margin: in percent.
+    """
+
+    nodes: Mapping[str, int]
+    runs: tuple[int, ...]
+    steps: int
+    margin: int
+    mode: Scaling | None
+    variant: str
+    link: str
+    ranks_per_node: int
+    cores_per_node: int
+    gpus_per_node: int
 
 
 @dataclass(frozen=True)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from math import prod
 from pathlib import Path
 from typing import Any, cast, get_args
 
 from hpctrain.errors import HpctrainError
+from hpctrain.run.summary import steady_rate
 from hpctrain.study.results import Status, StudyRun
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of, has_ended, has_succeeded, last_words
@@ -106,7 +107,7 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "step_seconds": _number(finished.step_seconds()),
         "step_seconds_p90": _number(summary["step_seconds"]["p90"]),
         **{name: parts[name] for name in ("compute", "communication", "waiting", "optimizer", "data", "other")},
-        "samples_per_second": _steady_rate(summary),
+        "samples_per_second": _number(summary["samples_per_second"]) and steady_rate(summary),
         "peak_rss_bytes": max(summary["peak_rss_bytes"]),
         "bytes_sent": max(summary["bytes_sent"]),
         "seconds_to_target": seconds,
@@ -116,16 +117,28 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "cores": finished.cores,
         "gpus": finished.gpus,
         "final": summary["final"],
+        **_usage(finished),
     }
 
 
-def _steady_rate(summary: Mapping[str, Any]) -> float | None:
-    """Samples per second without the warm-up in the first step, which may take as long as all other steps of a short
-    run.
-    """
-    rate, seconds = _number(summary["samples_per_second"]), summary["train_seconds"]
-    steady = seconds - summary.get("warm_up_seconds", 0.0)
-    return rate * seconds / steady if rate and steady > 0 else rate
+def _usage(finished: FinishedRun) -> dict[str, Any]:
+    """None for what the summaries of earlier versions lack."""
+    summary, nodes = finished.summary, finished.environment["nodes"]
+    energy, wall, flops = (
+        summary.get("energy") or {},
+        summary.get("wall_seconds"),
+        summary.get("model_flops_per_sample"),
+    )
+    return {
+        **{name: _number(summary.get(name)) for name in ("warm_up_seconds", "other_load")},
+        "other_seconds": wall and max(0.0, wall - summary["startup_seconds"] - summary["train_seconds"]),
+        "ranks_per_replica": prod(degree for _, degree in finished.mesh),
+        "node_memory_bytes": max(sum(summary["peak_rss_bytes"][rank] for rank in node["ranks"]) for node in nodes),
+        "peak_gpu_bytes": _number(max(summary.get("peak_gpu_bytes", ()), default=None)),
+        "model_flops_per_second": flops and flops * steady_rate(summary),
+        **{name: _number(energy.get(name)) for name in ("joules", "watts", "joules_per_sample")},
+        "energy_source": str(energy.get("source", "")),
+    }
 
 
 def _number(value: object) -> float | None:

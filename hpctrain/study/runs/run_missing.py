@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import shutil
 import time
@@ -14,18 +12,17 @@ from typing import Any
 
 from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
-from hpctrain.printable import printable
 from hpctrain.study.forecast import Scaling
+from hpctrain.study.report.exports import as_csv
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.launch import command_of
-from hpctrain.study.runs.read import read_run
+from hpctrain.study.runs.read import finished_run, read_run
 from hpctrain.study.runs.script_runs import NO_RUN, with_measured_mode
+from hpctrain.study.runs.slurm_energy import add_slurm_energy
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.whole_file import write_whole
 
 _TABLE = "results.csv"
-# A spreadsheet computes a cell that begins with one of these, unless an apostrophe comes first.
-_FORMULA, _AS_TEXT = ("=", "+", "-", "@"), "'"
 
 Launch = Callable[[str, Path], int]
 """Runs a shell command with its output in a file, and returns its exit code: `launch.launch`."""
@@ -52,7 +49,9 @@ def run_missing(
         if run.error == NO_RUN:  # each further run would be its whole training again
             raise InputError(f"{NO_RUN}; its output is in {planned.log(out)}")
         say(f"[{number}/{len(missing)}] {planned}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
-    return _as_measured(plan, rows.values())
+    add_slurm_energy(filter(None, (finished_run(plan, planned, out) for planned in missing)))
+    _write_table(runs := read_all(plan, out), out)
+    return runs
 
 
 def read_all(plan: StudyPlan, out: Path) -> list[StudyRun]:
@@ -83,16 +82,11 @@ def _how_it_went(run: StudyRun) -> str:
 
 def _write_table(runs: Iterable[StudyRun], out: Path) -> None:
     """Write results.csv: a row for each run, a column for each field of `StudyRun`. Raises HpctrainError."""
-    text = io.StringIO()
-    table = csv.writer(text, lineterminator="\n")
-    table.writerow(field.name for field in fields(StudyRun))
-    table.writerows([_cell(value) for value in asdict(run).values()] for run in runs)
-    write_whole(out / _TABLE, text.getvalue().encode())
+    rows = [[field.name for field in fields(StudyRun)], *([*map(_cell, asdict(run).values())] for run in runs)]
+    write_whole(out / _TABLE, as_csv(rows).encode())
 
 
 def _cell(value: Any) -> Any:
     if isinstance(value, Scaling):
         return value.value
-    if isinstance(value, str):
-        return f"{_AS_TEXT if value.lstrip().startswith(_FORMULA) else ''}{printable(value)}"
     return json.dumps(value) if isinstance(value, dict) else value

@@ -47,6 +47,7 @@ class StudyJob:
     batch: SlurmResources
     site: Site
     out: Path
+    trust_dir: bool = False
 
     def arguments(self, after: queue.JobId | None) -> list[str]:
         """The options of sbatch. A job can only wait for one on its own cluster, and the site may offer several."""
@@ -57,6 +58,7 @@ class StudyJob:
         """The batch script."""
         batch = replace(self.batch, dependency=dependency)
         command = ["-m", "hpctrain.study", "continue", str(self.out), "--ranks", str(self.ranks)]
+        command += ["--trust-dir"] * self.trust_dir
         return "\n".join(
             [
                 f"#!/bin/bash{' -l' if self.site.modules else ''}",

@@ -37,6 +37,7 @@ from hpctrain.whole_file import write_json
 FORMAT = 2
 """Format 2 adds `script`. The plan of a job has format 1, which every release reads."""
 _NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow the steps that are timed
+_COUNT_FLOPS = "run.count_flops=true"
 
 STUDY = "study.json"
 
@@ -154,6 +155,7 @@ def _runs(asked: StudyOptions, variant: Settings, each_run: Settings) -> Iterato
             _NO_AUTOMATIC_SAVES,
             *(setting.replace("{ranks}", str(ranks)) for setting in each_run),
             *(["run.forecast=true"] if shares_model else []),
+            *([_COUNT_FLOPS] if job.has_task or job.model.factory else []),
             *asked.overrides,
             *variant,
             *batch_settings,
@@ -189,6 +191,7 @@ def _runs_of_script(asked: StudyOptions, variant: Settings, each_run: Settings) 
     for mode, ranks, repeat in product(asked.modes, asked.ranks, range(asked.repeats)):
         settings = (
             _NO_AUTOMATIC_SAVES,
+            _COUNT_FLOPS,
             *each_run,
             *asked.overrides,
             *variant,

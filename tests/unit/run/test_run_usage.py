@@ -139,7 +139,7 @@ def test_products_of_numpy_count_and_unknown_ones_give_no_number(monkeypatch: py
     ("kind", "shape"), [("mlp", (9,)), ("cnn", (1, 8, 8)), ("unet", (1, 8, 8)), ("transformer", (6,))]
 )
 def test_a_built_in_model_has_three_times_the_flops_of_its_forward_pass(kind: str, shape: tuple) -> None:
-    blocks = built_in_model(Model(kind=kind), None, input_shape=shape, num_outputs=5, seed=0, dtype="float32")
+    blocks = built_in_model(Model(kind=kind), None, input_shape=shape, num_outputs=64, seed=0, dtype="float32")
     model = blocks.build({0: range(len(blocks.names))}).model
     x = torch.ones(1, *shape, dtype=torch.int64 if kind == "transformer" else torch.float32)
     assert blocks.flops_per_sample == 3 * by_torch(lambda: model(x))

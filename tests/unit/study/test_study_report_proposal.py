@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -14,8 +16,9 @@ from hpctrain.study.forecast import Scaling
 from hpctrain.study.grade import Grade
 from hpctrain.study.report import tables
 from hpctrain.study.report.answer import answer, choice, key_numbers, question
-from hpctrain.study.report.caveats import caveats
+from hpctrain.study.report.caveats import caveats as all_caveats
 from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.form import form_tables
 from hpctrain.study.report.proposal import left_out, paragraph
 from hpctrain.study.results import StudyRun
 
@@ -29,62 +32,100 @@ def findings(runs: Sequence[StudyRun], **changes: Any) -> Findings:
     return Findings.of(a_report(runs, **changes))
 
 
+def caveats(found: Findings) -> Iterator[str]:
+    return (caveat.warning for caveat in all_caveats(found))
+
+
+def on_nodes(seconds: dict[int, tuple[float, ...]], **changes: Any) -> Findings:
+    """The steps of each repeat, by nodes of two ranks."""
+    runs = [(2 * nodes, *each) for nodes, times in seconds.items() for each in enumerate(times)]
+    return findings([a_run(STRONG, ranks, repeat, seconds=step, **changes) for ranks, repeat, step in runs])
+
+
 def cells(found: Findings, mode: Scaling) -> dict[str, str]:
     """The row of the largest world, by the head of its column."""
     table = tables.of_mode(found, mode)[0]
     return dict(zip(table.head, table.rows[-1], strict=True))
 
 
-@pytest.mark.parametrize("repeats", [1, 3, 5])
-def test_numbers_in_words_are_those_of_the_tables(repeats: int) -> None:
-    found = findings(noisy(repeats=repeats, target=True), target="test_accuracy=0.95")
-    text, said, shown = paragraph(found), " ".join(answer(found)), [number.value for number in key_numbers(found)]
+CASES = {
+    "good": (
+        {1: (8, 8.2), 2: (4.2, 4.3), 8: (1.6, 1.7), 16: (1.4, 1.5)},
+        "the time per step falls from 8.10 s on one node to 1.65 s on 8 nodes, a speed-up of 4.9 at a parallel "
+        "efficiency of 61% (range: 59% to 64%). On 16 nodes the efficiency drops to 35%.",
+        "We therefore plan to run most jobs on 2 nodes, and the largest on 8 nodes. A full training of 2,000 steps on "
+        "2 nodes takes about 2.4 hours and costs 4.72 node-hours.",
+    ),
+    "costly": ({1: (8, 8), 8: (4, 4)}, "2.0 at a parallel efficiency of only 25%.", "each training on one node"),
+    "none": (
+        {1: (8, 8), 2: (7.8, 7.9)},
+        "adding nodes brings little or no gain: a step takes 8.00 s on one node and 7.85 s on 2 nodes.",
+        "each training on one node",
+    ),
+    "slower": ({1: (8, 8.2), 2: (13, 14)}, "adding nodes makes the training slower", "each training on one node"),
+    "one size": ({4: (2, 2.1)}, "of digits_cnn on 4 nodes", "We have not yet measured how it scales."),
+    "noisy": ({1: (8, 9), 2: (4, 20)}, "could be anywhere from 20% to 112%.", "We will repeat the measurement"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_each_outcome_has_its_own_words_and_no_figure_stands_three_times(case: str) -> None:
+    seconds, result, plan = CASES[case]
+    found = on_nodes(seconds)
+    text = paragraph(found)
+    assert result in text
+    assert plan in text
+    assert ("We therefore plan" in text) == (case not in ("one size", "noisy"))
+    assert not re.search(r"\b1 (rank|node)|0\.\d+ times|world|--|  ", text)
+    screen = " ".join([*answer(found), *caveats(found), *(number.value for number in key_numbers(found)), text])
+    assert max(Counter(re.findall(r"\d+%|\d+\.\d+", screen)).values()) <= 2
+
+
+@pytest.mark.parametrize(("repeats", "kind"), [(1, "single runs"), (3, "(range: "), (5, "(90% interval: ")])
+def test_numbers_in_words_are_those_of_the_tables(repeats: int, kind: str) -> None:
+    found = findings(noisy(repeats=repeats, sizes=(1, 2, 4), target=True), target="test_accuracy=0.95")
+    text, shown = paragraph(found), [number.value for number in key_numbers(found)]
+    assert kind in text
     for mode in Scaling:
-        row = cells(found, mode)
-        assert row["speed-up"] in text
-        assert row["speed-up"] in said
-        assert f"an efficiency of {row['efficiency']}." in text
-        assert row["efficiency"] in shown
-    costs = {row[-1] for mode in Scaling for row in tables.of_mode(found, mode)[0].rows}
-    assert shown[2] in costs
-    assert f"test_accuracy=0.95 is reached in {shown[2]} with " in text
-    assert ("(" in shown[0]) == (repeats > 1)
-
-
-def test_it_says_what_intervals_are() -> None:
-    assert "90% bootstrap intervals over repeated runs" in paragraph(findings(noisy(repeats=5)))
-    assert "the range of as few as 2 runs" in paragraph(findings(noisy(repeats=2)))
-    assert "rest on a single run" in paragraph(findings(noisy(repeats=1)))
+        efficiency = form_tables(found)[f"scaling-{mode.value}"].rows[-1][-1]
+        assert f"efficiency of {efficiency.split()[0]}" in text
+        assert efficiency in shown
+    assert shown[2] in {row[-1] for mode in Scaling for row in tables.of_mode(found, mode)[0].rows}
+    assert f"Reaching test_accuracy=0.95 costs {shown[2].partition(' (')[0]} with " in text
 
 
 def test_it_says_where_and_how_often() -> None:
-    text = paragraph(findings(noisy(repeats=2)))
-    assert text.startswith("digits_cnn (Model: a small convolutional network, 21,322 weights; Data: ")
-    assert (
-        "trained with hpctrain 0.1.0 on 4 nodes of this kind (AMD EPYC 7763, 4 cores, 24 GiB of memory; "
-        "Open MPI 5.0.11), with 1, 2, 4 and 8 ranks, 2 times each." in text
+    assert paragraph(findings(noisy(repeats=2))).startswith(
+        "We measured the training of digits_cnn on 1 to 4 nodes (per node: AMD EPYC 7763, 4 cores, 24 GiB of memory), "
+        "using hpctrain 0.1.0 and Open MPI 5.0.11. Times are medians of 2 runs."
     )
     assert question(findings(noisy([WEAK], repeats=1))) == "1, 2, 4 and 8 ranks, weak scaling, once each"
+
+
+def test_it_warns_of_other_programs() -> None:
+    loaded, idle = (on_nodes(CASES["good"][0], other_load=load) for load in (0.4, 0.05))
+    assert next(caveats(loaded)).startswith("Other programs used up to 40% of the cores during the runs.")
+    assert "Other programs were using the machine" in paragraph(loaded)
+    assert [*caveats(idle)] == []
 
 
 def test_failed_runs_are_told() -> None:
     runs = [failed(run, "out of memory") if run.ranks == 8 else run for run in noisy(repeats=1)]
     found = findings(runs)
-    assert "2 of 8 runs did not complete and are in none of these numbers." in paragraph(found)
-    assert key_numbers(found)[2] == ("6 of 8", "runs completed", "the others are listed below")
-    assert "with 1, 2 and 4 ranks" in paragraph(found)
+    assert "Of 8 runs, 2 did not complete and are left out." in paragraph(found)
+    assert "on 1 and 2 nodes" in paragraph(found)
     assert tables.unfinished(found).rows[0][1:3] == ("failed", "out of memory")
     assert tables.of_mode(found, STRONG)[0].note == "No run with 8 ranks completed."
 
 
 def test_one_machine_and_crowded_cores_are_told() -> None:
     runs = [replace(run, nodes=1, ranks_per_core=max(1.0, run.ranks / 2)) for run in noisy(repeats=1)]
-    text = paragraph(findings(runs))
+    text = " ".join(caveats(findings(runs)))
     assert "All ranks ran on one machine" in text
     assert "From 4 ranks up there were more ranks than cores (up to 4 ranks on a core)" in text
-    assert "Of the time that a step of 2 ranks takes beyond the ideal" in text  # beyond, the cores are the limit
+    assert "on 1 to 8 ranks of a single node" in paragraph(findings(runs))
     assert [row[0] for row in tables.of_mode(findings(runs), WEAK)[0].rows] == ["1", "2", "4*", "8*"]
-    clean = paragraph(findings(noisy(repeats=1)))
+    clean = " ".join(caveats(findings(noisy(repeats=1))))
     assert "one machine" not in clean
     assert "more ranks than cores" not in clean
 
@@ -121,41 +162,30 @@ def test_numbers_are_said_to_be_of_their_variant() -> None:
 def test_conclusions_obey_their_intervals() -> None:
     seconds = {1: (0.9, 1.0, 1.1), 2: (0.2, 0.6, 4.0), 4: (0.3, 0.3, 0.3)}
     wild = [a_run(STRONG, ranks, i, seconds=each) for ranks, told in seconds.items() for i, each in enumerate(told)]
-    said = " ".join(answer(findings(wild)))
-    assert "pays up to" not in said
-    assert "repeats differ too much: the efficiency is 83% (11% to 275%)" in said
-    assert "do not show how many ranks are sensible in strong scaling" in paragraph(findings(wild))
+    wild = [replace(run, nodes=1) for run in wild]
+    assert answer(findings(wild)) == ["Strong scaling: unknown, because the times vary too much between runs."]
     assert next(caveats(findings(wild))).startswith("Repeated runs differ too much for conclusions")
     seconds = {1: (1.0, 1.0), 2: (0.8, 1.05)}
     unsure = [a_run(STRONG, ranks, i, seconds=each) for ranks, told in seconds.items() for i, each in enumerate(told)]
-    assert "the efficiency is 54% (48% to 62%), which may be below 50%." in answer(findings(unsure))[0]
+    assert "little or no gain" in answer(findings(unsure))[0]
 
 
 def test_runs_that_both_modes_share_tell_of_noise_without_repeats() -> None:
     runs = [a_run(STRONG, 1, seconds=0.1), a_run(WEAK, 1, seconds=0.25), a_run(STRONG, 2, seconds=0.06)]
-    assert "a step with 1 rank and 64 samples takes 175 ms (100 to 250)" in next(caveats(findings(runs)))
+    assert "a step with 1 rank and 64 samples takes from 100 ms to 250 ms" in next(caveats(findings(runs)))
 
 
 def test_nothing_is_concluded_from_ranks_that_share_cores() -> None:
     runs = [replace(run, nodes=1, ranks_per_core=max(1.0, run.ranks / 2)) for run in noisy([STRONG])]
-    said, _ = answer(findings(runs))
-    assert "2 ranks are " in said
-    assert "It pays up to 2 ranks: with 4 ranks there were more ranks than cores" in said
+    assert answer(findings(runs)) == ["Strong scaling: more ranks pay up to 2 ranks."]
+    assert "not yet measured how it scales to more cores" in paragraph(findings(runs[5:]))
 
 
 def test_what_limits_it_is_told() -> None:
     runs = [a_run(STRONG, 1), a_run(STRONG, 8, communication=0.5, seconds=0.52)]
-    text = paragraph(findings(runs))
-    assert "Of the time that a step of 8 ranks takes beyond the ideal, 99% is communication." in text
+    assert "The largest loss is in communication." in paragraph(findings(runs))
     together = [replace(run, waiting=0.0) for run in runs]
-    assert "is communication, in which waiting for slower ranks is included." in paragraph(findings(together))
-
-
-def test_sizes_that_are_sensible() -> None:
-    text = paragraph(findings([a_run(STRONG, ranks, seconds=1 / ranks**0.6) for ranks in (1, 2, 4, 8)]))
-    assert "It is sensible to ask for up to 4 ranks on 2 nodes in strong scaling, by the rule" in text
-    text = paragraph(findings([a_run(WEAK, ranks, seconds=1.0) for ranks in (1, 2)]))
-    assert "to ask for up to 2 ranks on 1 node (the largest measured) in weak scaling, by the rule" in text
+    assert "is in communication, including waits for slower ranks." in paragraph(findings(together))
 
 
 def test_of_compared_variants_the_cheapest_is_told_of_first() -> None:
@@ -195,14 +225,12 @@ def test_without_a_target_the_whole_training_has_its_cost() -> None:
         ("1", "1", "72.0 s", "0.0200 node-hours", "2.00 hours", "2.00 node-hours", "16.0 core-hours", "4.00 GPU-hours"),
         ("2", "2", "36.0 s", "0.0200 node-hours", "1.00 hours", "2.00 node-hours", "16.0 core-hours", "4.00 GPU-hours"),
     )
-    said = "The whole training takes 1.00 hours with 2 ranks on 2 nodes in strong scaling: 2.00 node-hours."
-    assert answer(found)[-1] == said
-    assert said in paragraph(found)
+    assert "2,000 steps takes about 60 minutes and costs 2.00 node-hours." in paragraph(found)
 
 
 def test_a_target_that_was_not_reached() -> None:
     found = findings(noisy(repeats=1), target="test_accuracy=0.99")
-    assert "No run reached test_accuracy=0.99." in paragraph(found)
+    assert "None of these runs reached the target, test_accuracy=0.99." in paragraph(found)
     assert cells(found, WEAK)["to test_accuracy=0.99"] == "not reached"
 
 
@@ -211,9 +239,11 @@ def test_forecasts_are_told_with_their_error() -> None:
     found = findings(noisy(repeats=1), fits={"": known}, forecasts={"": asked}, link="HDR InfiniBand")
     text = paragraph(found)
     for forecast, row in zip(asked, tables.paying(found).rows, strict=True):
-        end = f"{forecast.scaling.value} scaling pays up to {row[2]} on {row[3]} nodes, with an efficiency of {row[5]}"
-        assert end in text
-    assert "fitted to these runs (link between nodes: HDR InfiniBand) forecasts" in text
+        assert (
+            f"{forecast.scaling.value} scaling keeps at least half the efficiency of a single rank up to {row[3]} n"
+            in text
+        )
+    assert "fitted to these runs, assuming HDR InfiniBand between nodes, forecasts" in text
     assert left_out(known.left_out) in text
     (table,) = tables.left_out(found)
     assert len(table.rows) == len(known.left_out.rows)
@@ -240,5 +270,5 @@ def test_a_forecast_stands_beside_what_was_measured_and_its_parts_add_up() -> No
 def test_where_nothing_completed_nothing_is_said() -> None:
     found = findings([failed(run, "no") for run in noisy(repeats=1)], environment={})
     assert answer(found) == ["No run completed, so there is no answer yet. The errors are listed below."]
-    assert paragraph(found).endswith("No run completed, so scaling is unknown.")
-    assert key_numbers(found) == [("0 of 8", "runs completed", "the others are listed below")]
+    assert paragraph(found).endswith("completed, so its scaling is unknown.")
+    assert key_numbers(found) == []

@@ -110,7 +110,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Callable[[], 
 @pytest.mark.parametrize(("study", "figures"), EXPECTED, ids=lambda value: getattr(value, "__name__", ""))
 def test_all_files_are_written(study: Callable[[], Study], figures: set[str], written: Callable) -> None:
     found, out = study(), written(study)
-    files = {str(path.relative_to(out)) for path in out.rglob("*") if path.is_file()}
+    files = {str(path.relative_to(out)) for path in out.rglob("*") if path.is_file() and path.parent.name != "tables"}
     endings = ("svg", "png")
     assert files == {"report.html", "report.md"} | {f"figures/{name}.{end}" for name in figures for end in endings}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -18,6 +19,8 @@ from hpctrain.launch import directory_lock
 from hpctrain.launch.environment import Launcher
 from hpctrain.study.__main__ import main
 from hpctrain.study.report import write
+from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.form import form_tables
 from hpctrain.study.results import Study
 from hpctrain.study.runs import commands
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy, parse
@@ -248,3 +251,84 @@ def test_the_same_mode_twice_is_one() -> None:
     assert parse(["forecast", "s", "--link", "hdr200"]) == ExistingStudy(
         "forecast", Path("s"), forecast={"link": "hdr200"}
     )
+
+
+def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.CaptureFixture) -> None:
+    run(*SMALL, "--out", "s", start=MadeRuns(lambda summary: {**summary, "step_seconds": {"median": 0.36, "p90": 1}}))
+    options = "--smallest 1 --largest 64 --runs 50,20 --steps 1e6 --cores-per-node 128 --gpus-per-node 4"
+    assert run("request", "s", *options.split()) == 0
+    _, small, large, total, notes = capsys.readouterr().out.split("\n\n")
+    assert "1.50 s set-up + 1,000,000 steps x 0.360 s = 100 h" in small
+    assert "50 runs x 1 node x 100 h = 5,000" in small
+    assert "5,000 node-hours x 128 cores = 640,000" in small
+    assert "5,000 node-hours x 4 GPUs = 20,000" in small
+    assert "FORECAST" not in small
+    assert all("FORECAST" in line for line in large.splitlines())
+    ((wall, hours),) = re.findall(r"20 runs x 64 nodes x (\S+) h = (\d+)", large.replace(",", ""))
+    assert int(hours) == round(20 * 64 * float(wall))
+    assert f"(5,000 + {int(hours):,}) x 1.1 = {round((5000 + int(hours)) * 1.1):,}" in total
+    assert "assumes the link hdr200" in notes
+    for wrong, message in {
+        "--steps 1.5": "1.5 is not a whole number",
+        "--runs inf": "inf is not a whole number",
+        "--runs 1,2": "--runs takes one number",
+        "--typical 8 --largest 4": "not in order",
+        "--largest 64 --mode strong": "128 ranks cannot share the 64 samples",
+        "--largest 64": "add --steps",
+        "--variant x": "the study has no variants",
+    }.items():
+        with pytest.raises(InputError, match=message):
+            run("request", "s", *wrong.split())
+
+
+@pytest.mark.parametrize("path", ["", "study.json", "runs/strong-1-ranks-1/job.json"])
+def test_only_commands_that_run_something_refuse_what_strangers_can_write(path: str) -> None:
+    again = (*SMALL, "--mode", "strong", "--out", "s")
+    run(*again)
+    Path("s", path).chmod(0o777)
+    for command in (("continue", "s"), again):
+        with pytest.raises(InputError, match="the study is not continued from s, because all users can write"):
+            run(*command)
+    assert run("report", "s") == run("request", "s") == run("continue", "s", "--trust-dir") == 0
+    assert run(*again, "run.trust_dir=true") == 0
+
+
+def test_files_are_counted_and_what_old_summaries_lack_is_not_known(reports: list[Study]) -> None:
+    run(*SMALL, "--out", "s")
+    for folder in [Path("data"), *(each / "checkpoints/step-00000040" for each in Path("s/runs").iterdir())]:
+        folder.mkdir(parents=True)
+        (folder / "a").write_bytes(bytes(3000))
+        (folder / "circle").symlink_to(".")
+    run("report", "s", "--data", "data", "data/a")
+    tables = form_tables(Findings.of(reports[-1]))
+    assert [row[1:] for row in tables["files"].rows[:2]] == [("1", "3 kB")] * 2
+    jobs = {row[0]: row[-1] for row in tables["jobs"].rows}
+    assert jobs["memory per node"] == "201 bytes"
+    assert jobs["model FLOP/s"] == jobs["energy per sample"] == "not known"
+    with pytest.raises(InputError, match="--data absent: a file or folder does not exist"):
+        run("report", "s", "--data", "absent")
+
+
+def test_steps_of_srun_get_their_energy_from_sacct(reports: list[Study], monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = [
+        "7|COMPLETED|9|9",
+        "7.1|COMPLETED|6000|20",
+        "7.2|COMPLETED|0|9",
+        f"7.3|COMPLETED|{2**64 - 2}|9",
+        "7.4|RUNNING|5|9",
+    ]
+    Path("sacct").write_text("#!/bin/sh\n" + "".join(f"echo '{line}'\n" for line in lines))
+    Path("sacct").chmod(0o755)
+    monkeypatch.setenv("PATH", str(Path.cwd()), prepend=os.pathsep)
+
+    def as_step(summary: dict) -> dict:
+        file = Path("s/runs", start.directories[-1], "environment.json")
+        variables = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": str(len(start.commands))}
+        file.write_text(json.dumps({**json.loads(file.read_text()), "launcher": "srun", "variables": variables}))
+        return summary
+
+    run(*SMALL, "--out", "s", start=(start := MadeRuns(as_step)))
+    first, *others = reports[-1].runs
+    assert (first.energy_source, first.joules, first.watts) == ("Slurm", 6000, 300)
+    assert first.joules_per_sample == 300 / first.samples_per_second
+    assert [each.joules for each in others] == [None] * 3

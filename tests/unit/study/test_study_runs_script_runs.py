@@ -15,9 +15,10 @@ from hpctrain.errors import InputError
 from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import script_settings
 from hpctrain.study.report import write
-from hpctrain.study.report.answer import answer, key_numbers
+from hpctrain.study.report.answer import key_numbers
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.proposal import paragraph
 from hpctrain.study.report.tables import of_mode
 from hpctrain.study.results import Study
 from hpctrain.study.runs import commands
@@ -76,12 +77,12 @@ def test_the_report_has_what_was_measured_and_nothing_of_a_job(reports: list[Stu
     tables = {table.title: table for table in of_mode(found, found.modes[0])}
     assert [*tables] == ["Measured", "Where a step's time goes", "What runs have learned"]
     assert tables["What runs have learned"].head == ("ranks", "global batch", "rmse")
-    assert answer(found)[-1].startswith("rmse<=0.6 is reached in")
+    assert "Reaching rmse<=0.6 costs" in paragraph(found)
 
 
 def test_a_batch_in_proportion_to_the_ranks_is_weak_scaling(reports: list[Study]) -> None:
     study(*SMALL, "--", "rain.py", batch=lambda ranks: 16 * ranks)
-    assert answer(Findings.of(reports[-1]))[0].startswith("Weak scaling, with 16 samples a rank")
+    assert "In weak scaling, with 16 samples per rank" in paragraph(Findings.of(reports[-1]))
     assert "strong," not in Path("runs/rain/study/results.csv").read_text()
 
 
@@ -90,7 +91,7 @@ def test_without_a_loader_there_are_no_samples(reports: list[Study]) -> None:
     found = Findings.of(reports[-1])
     one, two = found.series[0].worlds
     assert two.speedup.value == pytest.approx(one.seconds.value / two.seconds.value)
-    assert "samples are not known" in next(caveats(found))
+    assert "samples are not known" in next(caveats(found)).warning
     assert "samples a second" not in [number.what for number in key_numbers(found)]
 
 

@@ -50,7 +50,7 @@ def test_in_weak_scaling_efficiency_counts_samples_where_the_batch_does_not_grow
     assert (shared.efficiency.value, shared.speedup.value) == pytest.approx((0.5, 2))
     runs = [a_run(WEAK, 2, seconds=0.1, batch_size=64), a_run(WEAK, 4, seconds=0.1, batch_size=192)]
     (served,) = all_series(runs)  # one rank of each world only serves
-    assert served.largest.efficiency.value == pytest.approx(1.5)
+    assert served.worlds[-1].efficiency.value == pytest.approx(1.5)
 
 
 def test_efficiency_is_relative_to_the_smallest_world_that_completed() -> None:
@@ -58,8 +58,8 @@ def test_efficiency_is_relative_to_the_smallest_world_that_completed() -> None:
     (series,) = all_series(runs)
     assert series.lost == (1,)
     assert [world.ranks for world in series.worlds] == [2, 8]
-    assert series.largest.efficiency.value == pytest.approx(2 * 0.1 / (8 * 0.05))
-    assert series.largest.speedup.value == pytest.approx(4)  # two ranks count as two
+    assert series.worlds[-1].efficiency.value == pytest.approx(2 * 0.1 / (8 * 0.05))
+    assert series.worlds[-1].speedup.value == pytest.approx(4)  # two ranks count as two
 
 
 def test_runs_that_did_not_complete_count_for_nothing_but_their_number() -> None:
@@ -99,7 +99,7 @@ def test_what_a_step_loses_is_what_does_not_scale() -> None:
         for ranks, parts in ((1, {"compute": 0.8, "data": 0.2}), (4, {"compute": 0.3, "data": 0.05, "waiting": 0.3}))
     )
     (series,) = all_series([first, last])
-    lost = lost_seconds(series.worlds[0], series.largest)
+    lost = lost_seconds(series.worlds[0], series.worlds[-1])
     assert lost == pytest.approx(dict.fromkeys(PARTS, 0.0) | {"compute": 0.1, "waiting": 0.3})
     limit = series.limit()
     assert limit is not None
@@ -113,8 +113,8 @@ def test_what_a_step_loses_is_what_does_not_scale() -> None:
 def test_in_weak_scaling_parts_should_stay() -> None:
     first, last = (replace(a_run(WEAK, ranks), **dict.fromkeys(PARTS, 0.1)) for ranks in (1, 4))
     (series,) = all_series([first, replace(last, communication=0.3)])
-    assert lost_seconds(series.worlds[0], series.largest)["communication"] == pytest.approx(0.2)
-    assert sum(lost_seconds(series.worlds[0], series.largest).values()) == pytest.approx(0.2)
+    assert lost_seconds(series.worlds[0], series.worlds[-1])["communication"] == pytest.approx(0.2)
+    assert sum(lost_seconds(series.worlds[0], series.worlds[-1]).values()) == pytest.approx(0.2)
 
 
 def test_bytes_are_those_of_a_step() -> None:

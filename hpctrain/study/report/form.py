@@ -1,0 +1,159 @@
+"""What the technical form of a computing centre asks for: scaling, sizes of jobs, files, machine and versions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpctrain import formatting
+from hpctrain.study.report.answer import batch
+from hpctrain.study.report.exports import as_csv, as_latex
+from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.tables import UNKNOWN, Table, if_known
+from hpctrain.study.results import FileCount
+from hpctrain.study.scaling import ScalingPoint, Series
+from hpctrain.study.verdict import TYPICAL_EFFICIENCY, job_sizes
+
+_SOURCES = {"RAPL": "RAPL (processors, memory)", "NVML": "NVML (GPUs)", "Slurm": "Slurm's accounting"}
+
+
+def form_tables(found: Findings) -> dict[str, Table]:
+    """Of the variant that the report describes, by the names of their files."""
+    if not found.series:
+        return {}
+    tables = {f"scaling-{series.mode.value}": _scaling(found, series) for series in found.headline}
+    return {**tables, "jobs": _jobs(found), "files": _files(found), "machine": _machine(found)}
+
+
+def form_files(found: Findings) -> Iterator[tuple[str, str]]:
+    """Names and contents. The CSV files of scaling have plain numbers, for a plot."""
+    for name, table in form_tables(found).items():
+        yield f"{name}.tex", as_latex(f"{table.title}. {table.note}".strip(), [table.head, *table.rows])
+        series = next((each for each in found.headline if name == f"scaling-{each.mode.value}"), None)
+        numbers = [_numbers(series, world) for world in series.worlds] if series else []
+        rows = [[*numbers[0]], *([*row.values()] for row in numbers)] if numbers else None
+        yield f"{name}.csv", as_csv(rows) if rows else as_csv([table.head, *table.rows])
+
+
+def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:
+    return {
+        "nodes": world.nodes,
+        "ranks": world.ranks,
+        "cores": world.cores,
+        "gpus": world.gpus,
+        "step_seconds": world.seconds.value,
+        "speedup": series.gain(world).value,
+        "ideal": world.ranks / series.worlds[0].ranks,
+        "efficiency": world.efficiency.value,
+        "efficiency_low": world.efficiency.low,
+        "efficiency_high": world.efficiency.high,
+        "samples_per_second": world.samples_per_second.value or None,
+        "model_flops_per_second": world.median("model_flops_per_second") or None,
+        "joules_per_sample": world.energy("joules_per_sample") or None,
+        "energy_source": world.energy_source,
+        "setup_seconds": world.setup_seconds,
+        "runs": world.completed,
+        "variant": series.variant,
+    }
+
+
+def _scaling(found: Findings, series: Series) -> Table:
+    first = series.worlds[0]
+    rows = tuple(
+        (
+            f"{world.nodes:,}",
+            f"{world.ranks:,}{'*' * world.is_crowded}",
+            formatting.seconds(world.seconds.value),
+            f"{series.gain(world).value:,.2f}",
+            formatting.round_number(world.ranks / first.ranks),
+            world.efficiency.text(formatting.percent),
+        )
+        for world in series.worlds
+    )
+    title = f"{series.mode.value.capitalize()} scaling of {found.subject}, relative to {series.size(first)}"
+    crowded = " * More ranks than cores." * any(world.is_crowded for world in series.worlds)
+    note = f"With {batch(series.mode, first)}. Times are medians, without set-up.{crowded}"
+    return Table(title, ("nodes", "ranks", "time per step", "speed-up", "ideal", "efficiency"), rows, note)
+
+
+def _jobs(found: Findings) -> Table:
+    series = found.main
+    sizes = job_sizes(series)
+    columns = [_job(world) for world in sizes.values()]
+    rows = tuple((name, *(column.get(name, UNKNOWN) for column in columns)) for name in columns[-1])
+    note = (
+        f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
+        "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. The whole "
+        "training is set-up and steps, without evaluations and checkpoints."
+    )
+    return Table(f"Jobs of {found.subject}, {series.mode.value} scaling", ("job", *sizes), rows, note)
+
+
+def _job(world: ScalingPoint) -> dict[str, str]:
+    memory, joules = world.most("node_memory_bytes"), world.energy("joules_per_sample")
+    whole = world.training_steps and world.setup_seconds + world.training_steps * world.seconds.value
+    of_gpus = {
+        "GPUs per node": formatting.round_number(world.gpus / world.nodes),
+        "memory per GPU": if_known(world.most("peak_gpu_bytes"), formatting.size),
+    }
+    of_energy = {
+        "energy of a measured run": if_known(world.energy("joules"), formatting.energy),
+        "energy of the whole training": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
+        "source of energy": world.energy_source,
+    }
+    return {
+        "nodes": f"{world.nodes:,}",
+        "ranks": f"{world.ranks:,}",
+        "cores used per node": if_known(world.cores / world.nodes, formatting.round_number),
+        **(of_gpus if world.gpus else {}),
+        "memory per node": if_known(memory, formatting.size),
+        "memory of all nodes": if_known(memory * world.nodes, formatting.size),
+        "set-up": formatting.duration(world.setup_seconds),
+        "time per step": formatting.seconds(world.seconds.value),
+        "evaluations and saves in a measured run": if_known(world.median("other_seconds"), formatting.duration),
+        "steps of the whole training": if_known(world.training_steps, "{:,.0f}".format),
+        "wall time of the whole training": if_known(whole, formatting.duration),
+        "cost of the whole training": if_known(whole * world.nodes / 3600, formatting.node_hours),
+        "samples per second": if_known(world.samples_per_second.value, formatting.number),
+        "model FLOP/s": if_known(world.median("model_flops_per_second"), formatting.flops),
+        "energy per sample": if_known(joules, formatting.energy),
+        **(of_energy if world.energy_source else {}),
+    }
+
+
+def _files(found: Findings) -> Table:
+    world = job_sizes(found.main)["typical"]
+    use = found.study.storage(world.runs[0])
+
+    def row(what: str, counted: FileCount | None) -> tuple[str, ...]:
+        return (what, f"{counted.files:,}", formatting.size(counted.size)) if counted else (what, UNKNOWN, UNKNOWN)
+
+    rows = (
+        row("read: the data set", use.data),
+        row("written: each checkpoint", use.checkpoint),
+        row("written: logs and metrics of a measured run", use.logs),
+        row(f"kept on disk, with {formatting.count(use.keep, 'checkpoint')}", use.kept),
+    )
+    epoch = world.steps_per_epoch * world.seconds.value
+    note = f"A job reads the data set at most once in each epoch{f' of {formatting.duration(epoch)}' * bool(epoch)}."
+    if use.data is None:
+        note = "To count the data set, name it with the option --data of the report."
+    elif not use.data.files:
+        note = "The data are built in."
+    return Table("Files of the typical job", ("what", "files", "size"), rows, f"{note} {use.saves}".strip())
+
+
+def _machine(found: Findings) -> Table:
+    facts = found.study.environment
+    links = {name: speed for node in facts.get("nodes", ()) for name, speed in node.get("links", {}).items()}
+    versions = {"hpctrain": facts.get("hpctrain"), "Python": facts.get("python"), **(facts.get("packages") or {})}
+    sources = {name for run in found.study.runs for name in run.energy_source.split("+") if name}
+    rows = {
+        "node": found.node,
+        "network interfaces": ", ".join(f"{name} {speed / 1000:g} Gbit/s" for name, speed in links.items()),
+        "operating system": facts.get("platform"),
+        "communication": facts.get("mpi"),
+        "launcher": facts.get("launcher"),
+        "software": ", ".join(f"{name} {version}" for name, version in versions.items() if version),
+        "energy counters": ", ".join(_SOURCES.get(name, name) for name in sorted(sources)) or "none could be read",
+    }
+    return Table("Machine and versions", ("what", "value"), tuple((key, str(rows[key] or UNKNOWN)) for key in rows))

@@ -1,0 +1,194 @@
+"""`study request`: the node-, core- and GPU-hours of planned jobs, with arithmetic that a reviewer can repeat."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from hpctrain import formatting
+from hpctrain.errors import DataError, InputError
+from hpctrain.job.limits import RANKS, check_count
+from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
+from hpctrain.study.report.caveats import caveats
+from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.proposal import left_out
+from hpctrain.study.runs.collect import MeasuredRuns, collect, forecast_all
+from hpctrain.study.runs.options import ForecastOptions, RequestOptions
+from hpctrain.study.runs.study_plan import StudyPlan
+from hpctrain.study.scaling import Estimate, ScalingPoint, Series
+from hpctrain.study.verdict import job_sizes
+
+_ASSUMED_LINK = "hdr200"
+
+
+@dataclass(frozen=True)
+class _RequestedJob:
+    """`nearest` is the measured size that gives it set-up, memory and files."""
+
+    nodes: int
+    ranks: int
+    batch: int
+    seconds: Estimate
+    nearest: ScalingPoint
+    is_forecast: bool
+
+
+def request_text(plan: StudyPlan, out: Path, asked: RequestOptions) -> str:
+    """Only reads `out`. Raises InputError for a job that was not measured and cannot be forecast."""
+    study = collect(plan, out, ForecastOptions())
+    if asked.variant:
+        names = Findings.of(study).names
+        runs = tuple(run for run in study.runs if asked.variant in (run.variant, names[run.variant]))
+        if not runs:
+            raise InputError(f"--variant {asked.variant}: the study has {'; '.join(names.values()) or 'no variants'}")
+        study = replace(study, name=f"{study.name} ({asked.variant})", runs=runs)
+    found = Findings.of(study)
+    if not found.series:
+        raise DataError(f"{out} has no completed run")
+    return "\n".join(_ComputeRequest(found, plan, out, asked).lines())
+
+
+class _ComputeRequest:
+    def __init__(self, found: Findings, plan: StudyPlan, out: Path, asked: RequestOptions) -> None:
+        self._found, self._plan, self._out, self._asked = found, plan, out, asked
+        self._notes: list[str] = []
+        self._totals: dict[str, list[float]] = {}
+        main = next((series for series in found.headline if series.mode is asked.mode), found.main)
+        if asked.mode not in (None, main.mode):
+            raise InputError(f"--mode: the study has only measured {main.mode.value} scaling")
+        advised = job_sizes(main)["largest"]
+        self._nodes = asked.nodes or {"largest": advised.nodes}
+        most = max(self._nodes.values())
+        full = max((world.ranks_per_node for world in main.worlds if not world.is_crowded), default=0)
+        self._per_node = asked.ranks_per_node or (full if most > 1 else 0) or advised.ranks_per_node
+        check_count(most * self._per_node, RANKS, f"ranks ({most:,} nodes x {self._per_node:,} ranks per node)")
+        self._series = self._series_for(main, most * self._per_node)
+
+    def _series_for(self, main: Series, ranks: int) -> Series:
+        """With all its sizes, also those that do not fill a node."""
+        by_mode, first = {series.mode: series for series in self._found.lead}, main.worlds[0]
+        replicas = ranks // (first.runs[0].ranks_per_replica or 1)
+        if main.mode is Scaling.WEAK or not 0 < first.batch_size < replicas or ranks <= main.worlds[-1].ranks:
+            return by_mode[main.mode]
+        problem = f"{ranks:,} ranks cannot share the {first.batch_size:,} samples of a step in strong scaling"
+        if self._asked.mode or Scaling.WEAK not in by_mode:
+            raise InputError(f"{problem}: ask for fewer nodes, or measure a larger batch or --mode weak")
+        self._notes.append(f"The batch grows with the job, because {problem}.")
+        return by_mode[Scaling.WEAK]
+
+    def lines(self) -> Iterator[str]:
+        yield f"Compute time for {self._found.subject}, {self._series.mode.value} scaling"
+        jobs = {name: self._job(nodes) for name, nodes in self._nodes.items()}
+        for (name, job), runs in zip(jobs.items(), self._asked.runs * len(jobs), strict=False):
+            size = f"{formatting.count(job.nodes, 'node')}, {formatting.count(job.ranks, 'rank')}"
+            size += f", {formatting.count(job.batch, 'sample')} a step" * bool(job.batch)
+            yield f"\n{name.capitalize()} job: {size} ({'FORECAST' if job.is_forecast else 'measured'})"
+            yield from (f"  {what:<12}{text}" for what, text in self._rows(job, runs))
+        yield (
+            f"\nRequest, with {self._asked.margin}% for evaluations, checkpoints and failed runs"
+            + " (rests on a FORECAST)" * any(job.is_forecast for job in jobs.values())
+        )
+        factor = 1 + self._asked.margin / 100
+        for unit, hours in self._totals.items():
+            terms = " + ".join(map(_written, hours))
+            terms = f"({terms})" if len(hours) > 1 else terms
+            yield f"  {unit:<12}{terms} x {factor:g} = {_written(sum(hours) * factor)}"
+        yield ""
+        for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
+            yield textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+
+    def _job(self, nodes: int) -> _RequestedJob:
+        series, study, ranks = self._series, self._found.study, nodes * self._per_node
+        worlds = [world for world in series.worlds if not world.is_crowded] or series.worlds
+        # A smaller job has no less memory in a rank.
+        nearest = next((world for world in reversed(worlds) if world.ranks <= ranks), worlds[0])
+        if (nearest.nodes, nearest.ranks) == (nodes, ranks) and not (self._asked.link and nodes > 1):
+            return _RequestedJob(nodes, ranks, nearest.batch_size, nearest.seconds, nearest, False)
+        if ranks % (sharing := nearest.runs[0].ranks_per_replica or 1):
+            raise InputError(f"a job of {formatting.count(ranks, 'rank')} cannot hold replicas of {sharing} ranks each")
+        link = self._asked.link or self._plan.forecast.link
+        if nodes > 1 and not link and series.worlds[-1].nodes == 1:
+            link = _ASSUMED_LINK
+        measured = MeasuredRuns.of(self._plan, self._out)
+        fits = {variant: known for variant, known in study.fits.items() if variant == series.variant}
+        made, refused = forecast_all(fits, measured, ForecastOptions((series.mode,), link, self._per_node), [ranks])
+        if not made:
+            raise InputError(
+                f"{formatting.count(nodes, 'node')} with {formatting.count(ranks, 'rank')} were not measured: add "
+                f"{ranks} to the --ranks of the study. {' '.join([*refused, *measured.notes])}"
+            )
+        self._notes.append(
+            "FORECAST marks what comes from a cost model. Set-up, memory, power and files are scaled or taken from the "
+            f"nearest measured size. {left_out(fits[series.variant].left_out)}"
+        )
+        if link and nodes > 1:
+            self._notes.append(f"The forecast assumes the link {link} between nodes; --link sets that of the centre.")
+        (point,) = made[series.variant][0].points
+        batch = round(point.samples_per_second * point.seconds.value)
+        return _RequestedJob(nodes, ranks, batch, Estimate(*point.seconds, 0), nearest, True)
+
+    def _rows(self, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
+        """Each line computes with the rounded numbers that those before it show."""
+        world, mark = job.nearest, "  FORECAST" * job.is_forecast
+        steps = self._asked.steps or round(world.training_steps)
+        if not steps or (job.batch != world.batch_size and not self._asked.steps):
+            raise InputError("the study does not know how many steps such a run makes: add --steps")
+        step, setup = _rounded(job.seconds.value), _rounded(world.setup_seconds)
+        wall = _rounded((setup + steps * step) / 3600)
+        hours = _rounded(runs * job.nodes * wall)
+        yield "step", f"{job.seconds.text(formatting.seconds)}{self._efficiency(job)}{mark}"
+        yield (
+            "wall time",
+            f"{_written(setup)} s set-up + {steps:,} steps x {_written(step)} s = {_written(wall)} h{mark}",
+        )
+        counts = f"{formatting.count(runs, 'run')} x {formatting.count(job.nodes, 'node')}"
+        yield "node-hours", f"{counts} x {_written(wall)} h = {_written(hours)}{mark}"
+        self._totals.setdefault("node-hours", []).append(hours)
+        for unit, number in self._charged(world).items():
+            self._totals.setdefault(f"{unit}-hours", []).append(_rounded(hours * number))
+            product = f"{_written(hours)} node-hours x {formatting.count(number, unit)}"
+            yield f"{unit}-hours", f"{product} = {_written(hours * number)}{mark}"
+        if memory := world.most("node_memory_bytes") * self._per_node / world.ranks_per_node:
+            yield "memory", f"{formatting.size(memory)} per node, {formatting.size(memory * job.nodes)} in all{mark}"
+        if kept := self._found.study.storage(world.runs[0]).kept:
+            each = f"{formatting.count(runs, 'run')} x {formatting.size(kept.size)}"
+            yield "storage", f"{each} = {formatting.size(runs * kept.size)}, without the data set{mark}"
+        if self._per_node == world.ranks_per_node and (
+            kilowatts := _rounded(world.energy("watts") / world.nodes / 1e3)
+        ):
+            product = f"{_written(hours)} node-hours x {_written(kilowatts)} kW ({world.energy_source})"
+            yield "energy", f"{product} = {_written(hours * kilowatts)} kWh{mark}"
+        if wall > 24:
+            self._notes.append("A run that exceeds the centre's time limit continues from its checkpoint in a new job.")
+
+    def _efficiency(self, job: _RequestedJob) -> str:
+        """Relative to the fewest measured nodes with as many ranks each."""
+        base = next((world for world in self._series.worlds if world.ranks == world.nodes * self._per_node), None)
+        if base is None or base.ranks >= job.ranks:
+            return ""
+        share = base.seconds.value / job.seconds.value / growth((base.ranks, base.batch_size), (job.ranks, job.batch))
+        if share < LEAST_EFFICIENCY:
+            self._notes.append(f"On {job.nodes:,} nodes more than half of the time is lost: consider a smaller job.")
+        return f", efficiency {formatting.percent(share)} relative to {formatting.count(base.nodes, 'node')}"
+
+    def _charged(self, world: ScalingPoint) -> dict[str, int]:
+        """The cores and GPUs of a whole node."""
+        node = next(iter(self._found.study.environment.get("nodes", ())), {})
+        cores, gpus = self._asked.cores_per_node, self._asked.gpus_per_node
+        if not cores:
+            self._notes.append(
+                "Core- and GPU-hours are for the nodes as the runs saw them. If the centre charges for others, give "
+                "--cores-per-node and --gpus-per-node."
+            )
+        units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
+        return {unit: number for unit, number in units.items() if number}
+
+
+def _rounded(value: float) -> float:
+    return round(value) if value >= 100 else float(f"{value:.3g}")
+
+
+def _written(value: float) -> str:
+    return formatting.number(_rounded(value))
