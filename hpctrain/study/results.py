@@ -110,14 +110,15 @@ class StorageUse(NamedTuple):
     Attributes:
         logs: the run directory without its checkpoints.
         keep: number of checkpoints that a long run keeps.
-        saves: how often it writes one, as a sentence.
+        every_steps, every_seconds: how often it writes one; 0: not set.
     """
 
     data: FileCount | None = None
     checkpoint: FileCount | None = None
     logs: FileCount | None = None
     keep: int = 1
-    saves: str = ""
+    every_steps: int = 0
+    every_seconds: float = 0.0
 
     @property
     def kept(self) -> FileCount | None:

@@ -13,7 +13,7 @@ from hpctrain.study.verdict import Verdict, job_sizes, verdict_of
 
 _MOST_NUMBERS = 4
 _ANSWERS = {
-    Verdict.SCALES: "more {unit}s pay up to {size}",
+    Verdict.SCALES: "efficient up to {size}",
     Verdict.COSTLY: "more {unit}s make the training faster, but not in proportion to their cost",
     Verdict.FLAT: "more {unit}s bring little or no gain",
     Verdict.SLOWER: "more {unit}s make the training slower",

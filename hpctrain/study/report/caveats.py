@@ -58,6 +58,10 @@ def caveats(found: Findings) -> Iterator[Caveat]:
             "All ranks ran on one machine, so these runs show nothing about a network between nodes.",
             "Scaling across nodes remains to be measured." * (verdict_of(found.main)[0] is Verdict.SCALES),
         )
+    boots = [node["boot"] for node in found.study.environment.get("nodes", ()) if node.get("boot")]
+    if len({*boots}) < len(boots):
+        text = "Some nodes were containers on the same machine, so the times between them are not those of a cluster."
+        yield Caveat(text, text)
     if min(world.completed for world in worlds) == 1:
         which = "Some" if len(loads) > len(worlds) else "The"
         yield Caveat(

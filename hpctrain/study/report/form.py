@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import ceil
 
 from hpctrain import formatting
 from hpctrain.study.report.answer import batch
@@ -82,8 +83,8 @@ def _jobs(found: Findings) -> Table:
     rows = tuple((name, *(column.get(name, UNKNOWN) for column in columns)) for name in columns[-1])
     note = (
         f"The largest job is the largest measured size that pays; the typical one keeps {TYPICAL_EFFICIENCY:.0%} "
-        "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. The whole "
-        "training is set-up and steps, without evaluations and checkpoints."
+        "efficiency. Memory is the sum of the peaks of the ranks, so what they share counts several times. A full "
+        "run is set-up and all steps of the job. Evaluations and saves are those of a measured run, and come on top."
     )
     return Table(f"Jobs of {found.subject}, {series.mode.value} scaling", ("job", *sizes), rows, note)
 
@@ -96,8 +97,8 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "memory per GPU": if_known(world.most("peak_gpu_bytes"), formatting.size),
     }
     of_energy = {
-        "energy of a measured run": if_known(world.energy("joules"), formatting.energy),
-        "energy of the whole training": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
+        "energy, measured run": if_known(world.energy("joules"), formatting.energy),
+        "energy, full run": if_known(joules * world.batch_size * world.training_steps, formatting.energy),
         "source of energy": world.energy_source,
     }
     return {
@@ -109,10 +110,10 @@ def _job(world: ScalingPoint) -> dict[str, str]:
         "memory of all nodes": if_known(memory * world.nodes, formatting.size),
         "set-up": formatting.duration(world.setup_seconds),
         "time per step": formatting.seconds(world.seconds.value),
-        "evaluations and saves in a measured run": if_known(world.median("other_seconds"), formatting.duration),
-        "steps of the whole training": if_known(world.training_steps, "{:,.0f}".format),
-        "wall time of the whole training": if_known(whole, formatting.duration),
-        "cost of the whole training": if_known(whole * world.nodes / 3600, formatting.node_hours),
+        "evaluations and saves": if_known(world.median("other_seconds"), formatting.duration),
+        "steps, full run": if_known(world.training_steps, "{:,.0f}".format),
+        "wall time, full run": if_known(whole, formatting.duration),
+        "node-hours, full run": if_known(whole * world.nodes / 3600, formatting.number),
         "samples per second": if_known(world.samples_per_second.value, formatting.number),
         "model FLOP/s": if_known(world.median("model_flops_per_second"), formatting.flops),
         "energy per sample": if_known(joules, formatting.energy),
@@ -127,19 +128,27 @@ def _files(found: Findings) -> Table:
     def row(what: str, counted: FileCount | None) -> tuple[str, ...]:
         return (what, f"{counted.files:,}", formatting.size(counted.size)) if counted else (what, UNKNOWN, UNKNOWN)
 
+    def per_hour(counted: FileCount | None, seconds: float) -> FileCount | None:
+        return FileCount(*(ceil(3600 * each / seconds) for each in counted)) if counted and seconds else None
+
+    epoch = world.steps_per_epoch * world.seconds.value
+    interval = min(filter(None, [use.every_steps * world.seconds.value, use.every_seconds]), default=0)
+    every = formatting.duration(interval) if interval else "1 to 30 minutes"  # as checkpoint.automatic
+    saves = f"A job writes a checkpoint every {every}, and reads one when it restarts."
     rows = (
         row("read: the data set", use.data),
+        row("read per hour, at most", per_hour(use.data, epoch)),
         row("written: each checkpoint", use.checkpoint),
+        row("written per hour, at most", per_hour(use.checkpoint, interval or 60)),
         row("written: logs and metrics of a measured run", use.logs),
         row(f"kept on disk, with {formatting.count(use.keep, 'checkpoint')}", use.kept),
     )
-    epoch = world.steps_per_epoch * world.seconds.value
-    note = f"A job reads the data set at most once in each epoch{f' of {formatting.duration(epoch)}' * bool(epoch)}."
+    note = "The hourly rate assumes that each epoch reads the data again; those that fit into memory are read once."
     if use.data is None:
         note = "To count the data set, name it with the option --data of the report."
     elif not use.data.files:
         note = "The data are built in."
-    return Table("Files of the typical job", ("what", "files", "size"), rows, f"{note} {use.saves}".strip())
+    return Table("Files of the typical job", ("what", "files", "size"), rows, f"{note} {saves}")
 
 
 def _machine(found: Findings) -> Table:

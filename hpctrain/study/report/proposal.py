@@ -33,7 +33,7 @@ def paragraph(found: Findings) -> str:
     sentences = [
         _method(found),
         *([f"Of {formatting.count(len(found.names), 'variant')}, {choice(found)}"] if found.compares else []),
-        *(sentence for series in told for sentence in (_result(series), *_limit(series, found.main))),
+        *(sentence for series in told for sentence in (_result(series, told[0]), *_limit(series, found.main))),
         *_plan(found),
         *target(found),
         *_forecasts(found),
@@ -59,7 +59,7 @@ def _method(found: Findings) -> str:
     return f"We measured the training of {found.study.name} on {where}{node}, using {software}.{medians}"
 
 
-def _result(series: Series) -> str:
+def _result(series: Series, earlier: Series) -> str:
     (verdict, world), first = verdict_of(series), series.worlds[0]
     base, size, gain = series.size(first), series.size(world), series.gain(world)
     before, after = (formatting.seconds(each.seconds.value) for each in (first, world))
@@ -78,6 +78,8 @@ def _result(series: Series) -> str:
     is_strong = first.batch_size == world.batch_size
     if verdict in (Verdict.FLAT, Verdict.SLOWER):
         effect = "makes the training slower" if verdict is Verdict.SLOWER else "brings little or no gain"
+        if series is not earlier and verdict is verdict_of(earlier)[0]:
+            return f"The same holds in {series.mode.value} scaling."
         shown = f"a step takes {before} on {base} and {after} on {size}"
         if not is_strong:
             few, many = (formatting.number(each.batch_size / each.seconds.value) for each in (first, world))
@@ -117,11 +119,12 @@ def _plan(found: Findings) -> Iterator[str]:
         yield "We will repeat the measurement before we choose a job size."
         return
     if verdict is Verdict.SCALES:
-        grows = ", with a batch that grows with the job" * (series is not found.headline[0])
+        kind = "a fixed global batch" if series.mode is Scaling.STRONG else "a batch that grows with the job"
+        we = f"With {kind}, we" if len(found.headline) > 1 else "We therefore"
         most = f", and the largest on {series.size(largest)}" * (largest is not typical)
-        yield f"We therefore plan to run {'most' if most else 'our'} jobs on {series.size(typical)}{most}{grows}."
+        yield f"{we} plan to run {'most' if most else 'our'} jobs on {series.size(typical)}{most}."
     elif verdict not in (Verdict.ONE_SIZE, Verdict.CROWDED):
-        yield f"We therefore plan to run each training on {series.size(typical)}, and independent ones side by side."
+        yield f"We therefore plan to run each training on {series.size(typical)}, several of them side by side."
     if typical.training_steps and not found.study.target:
         seconds = typical.setup_seconds + typical.training_steps * typical.seconds.value
         hours = seconds * typical.nodes / 3600
@@ -146,22 +149,22 @@ def _forecasts(found: Findings) -> Iterator[str]:
         return
     link = found.study.link.partition(" (")[0]
     assuming = f", assuming {link} between nodes," * (link not in ("", "as measured"))
-    ends = ", and that ".join(map(_end, by_mode.values()))
-    yield f"A performance model fitted to these runs{assuming} forecasts that {ends}."
+    smallest = next(iter(by_mode.values())).points[0].case.allocation.world_size
+    base = "a single rank" if smallest == 1 else f"{smallest:,} ranks"
+    ends = formatting.listed([*filter(None, map(_end, by_mode.values()))])
+    result = f"at least half the efficiency of {base} {ends}" if ends else "no efficient job at a larger size"
+    yield f"A performance model fitted to these runs{assuming} forecasts {result}."
     if variant in found.study.fits:
         yield left_out(found.study.fits[variant].left_out)
 
 
 def _end(forecast: Forecast) -> str:
-    """The largest world that pays, as a part of a sentence."""
-    mode = f"{forecast.scaling.value} scaling"
-    first, *larger = (point.case.allocation for point in forecast.points)
-    last = next((place for place in larger if place.world_size == forecast.pays_up_to), None)
-    if last is None:
-        return f"larger jobs are not efficient in {mode}"
-    size = f"{last.num_nodes:,} nodes" if last.num_nodes > 1 else f"{last.world_size:,} ranks"
-    base = "a single rank" if first.world_size == 1 else f"{first.world_size:,} ranks"
-    return f"{mode} keeps at least half the efficiency of {base} up to {size}"
+    """The largest world that pays, as a part of a sentence; empty if that is the first."""
+    for place in (point.case.allocation for point in forecast.points[1:]):
+        if place.world_size == forecast.pays_up_to:
+            size = f"{place.num_nodes:,} nodes" if place.num_nodes > 1 else f"{place.world_size:,} ranks"
+            return f"up to {size} in {forecast.scaling.value} scaling"
+    return ""
 
 
 def left_out(checked: Grade) -> str:

@@ -200,19 +200,26 @@ def _old(what: str, arguments: Sequence[str]) -> ExistingStudy:
 
 
 def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:
-    add = parser.add_argument
-    add("--largest", type=positive, metavar="NODES", help="nodes of the largest job (default: as in the report)")
-    add("--typical", type=positive, metavar="NODES", help="add jobs of this size")
-    add("--smallest", type=positive, metavar="NODES", help="add jobs of this size")
-    add("--runs", type=_counts, default=(1,), metavar="N", help="runs of each size; or 50,20,2, the smallest first")
-    add("--steps", type=_whole, default=0, metavar="N", help="steps of a run, e.g. 1e6 (default: as in the job)")
-    add("--margin", type=count, default=10, metavar="PERCENT", help="added to the hours (default: 10)")
-    add("--mode", choices=[mode.value for mode in Scaling], help="default: that of the jobs in the report")
-    add("--variant", default="", metavar="NAME", help="default: the one that the report describes")
-    add("--link", default="", help="link between nodes (default: as in the study, or else hdr200)")
-    add("--ranks-per-node", type=positive, default=0, metavar="N", help="default: as measured")
-    for unit in ("cores", "gpus"):
-        add(f"--{unit}-per-node", type=positive, default=0, metavar="N", help="that the centre charges for")
+    parser.add_argument(
+        "--largest", type=positive, metavar="NODES", help="nodes of the largest job (default: as in the report)"
+    )
+    parser.add_argument("--typical", type=positive, metavar="NODES", help="add jobs of this size")
+    parser.add_argument("--smallest", type=positive, metavar="NODES", help="add jobs of this size")
+    parser.add_argument(
+        "--runs", type=_counts, default=(1,), metavar="N", help="runs of each size; or 50,20,2, the smallest first"
+    )
+    parser.add_argument(
+        "--steps", type=_whole, default=0, metavar="N", help="steps of a run, e.g. 1e6 (default: as in the job)"
+    )
+    parser.add_argument("--margin", type=count, default=10, metavar="PERCENT", help="added to the hours (default: 10)")
+    parser.add_argument(
+        "--mode", choices=[mode.value for mode in Scaling], help="default: that of the jobs in the report"
+    )
+    parser.add_argument("--variant", default="", metavar="NAME", help="default: the one that the report describes")
+    parser.add_argument("--link", default="", help="link between nodes (default: as in the study, or else hdr200)")
+    parser.add_argument("--ranks-per-node", type=positive, default=0, metavar="N", help="default: as measured")
+    parser.add_argument("--cores-per-node", type=positive, default=0, metavar="N", help="that the centre charges for")
+    parser.add_argument("--gpus-per-node", type=positive, default=0, metavar="N", help="that the centre charges for")
     given = vars(parser.parse_args(arguments))
     nodes = {name: given[name] for name in ("smallest", "typical", "largest") if given[name]}
     if [*nodes.values()] != sorted(nodes.values()):

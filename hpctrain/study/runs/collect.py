@@ -119,17 +119,13 @@ def _storage(plan: StudyPlan, run: FinishedRun, data: FileCount | None) -> Stora
     if data is None and (job.data.path or not (plan.script or job.task.factory)):
         data = count_data([job.data.path, job.data.test_path], plan.folder)
     newest = sorted(folder.glob("step-*"))[-1:]
-    every = [
-        f"{number:,g} {unit}"
-        for number, unit in ((saves.every_steps, "steps"), (saves.every_minutes, "minutes"))
-        if number
-    ]
     return StorageUse(
         data,
         count_files(newest) if newest else None,
         count_files(path for path in run.run_dir.path.iterdir() if path != folder),
         saves.keep + bool(saves.keep_best),
-        f"A job writes a checkpoint every {' or '.join(every) or '1 to 30 minutes'}, and reads one when it restarts.",
+        saves.every_steps,
+        60 * saves.every_minutes,
     )
 
 

@@ -120,8 +120,8 @@ class _ComputeRequest:
                 f"{ranks} to the --ranks of the study. {' '.join([*refused, *measured.notes])}"
             )
         self._notes.append(
-            "FORECAST marks what comes from a cost model. Set-up, memory, power and files are scaled or taken from the "
-            f"nearest measured size. {left_out(fits[series.variant].left_out)}"
+            f"FORECAST marks what comes from a cost model. {left_out(fits[series.variant].left_out)} Set-up, memory, "
+            "power and files are based on the next smaller measured size."
         )
         if link and nodes > 1:
             self._notes.append(f"The forecast assumes the link {link} between nodes; --link sets that of the centre.")

@@ -177,7 +177,7 @@ def test_runs_that_both_modes_share_tell_of_noise_without_repeats() -> None:
 
 def test_nothing_is_concluded_from_ranks_that_share_cores() -> None:
     runs = [replace(run, nodes=1, ranks_per_core=max(1.0, run.ranks / 2)) for run in noisy([STRONG])]
-    assert answer(findings(runs)) == ["Strong scaling: more ranks pay up to 2 ranks."]
+    assert answer(findings(runs)) == ["Strong scaling: efficient up to 2 ranks."]
     assert "not yet measured how it scales to more cores" in paragraph(findings(runs[5:]))
 
 
@@ -239,10 +239,7 @@ def test_forecasts_are_told_with_their_error() -> None:
     found = findings(noisy(repeats=1), fits={"": known}, forecasts={"": asked}, link="HDR InfiniBand")
     text = paragraph(found)
     for forecast, row in zip(asked, tables.paying(found).rows, strict=True):
-        assert (
-            f"{forecast.scaling.value} scaling keeps at least half the efficiency of a single rank up to {row[3]} n"
-            in text
-        )
+        assert f"up to {row[3]} nodes in {forecast.scaling.value} scaling" in text
     assert "fitted to these runs, assuming HDR InfiniBand between nodes, forecasts" in text
     assert left_out(known.left_out) in text
     (table,) = tables.left_out(found)
@@ -272,3 +269,9 @@ def test_where_nothing_completed_nothing_is_said() -> None:
     assert answer(found) == ["No run completed, so there is no answer yet. The errors are listed below."]
     assert paragraph(found).endswith("completed, so its scaling is unknown.")
     assert key_numbers(found) == []
+
+
+def test_nodes_of_one_machine_are_not_passed_off_as_a_cluster() -> None:
+    for boots in ("aa", "ab"):
+        found = findings(noisy(repeats=1), environment={"nodes": [{"boot": boot} for boot in boots]})
+        assert ("containers on the same machine" in paragraph(found)) == (boots == "aa")

@@ -301,7 +301,8 @@ def test_files_are_counted_and_what_old_summaries_lack_is_not_known(reports: lis
         (folder / "circle").symlink_to(".")
     run("report", "s", "--data", "data", "data/a")
     tables = form_tables(Findings.of(reports[-1]))
-    assert [row[1:] for row in tables["files"].rows[:2]] == [("1", "3 kB")] * 2
+    assert [row[1:] for row in tables["files"].rows[2:4]] == [("1", "3 kB"), ("60", "180 kB")]
+    assert tables["files"].rows[0][1:] == ("1", "3 kB")
     jobs = {row[0]: row[-1] for row in tables["jobs"].rows}
     assert jobs["memory per node"] == "201 bytes"
     assert jobs["model FLOP/s"] == jobs["energy per sample"] == "not known"
