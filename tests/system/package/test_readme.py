@@ -103,7 +103,7 @@ def assert_the_tutorial_shows(printed: str) -> None:
 
 def assert_the_run_directory_is_documented(run_dir: Path, repository: Path) -> None:
     """Every file and every key stands on the page about them."""
-    page = (repository / "docs" / "howto" / "read_a_run.md").read_text()
+    page = (repository / "docs" / "output.md").read_text()
     names = {path.name for path in run_dir.iterdir()} - {"logs", "checkpoints"}
     assert names >= {"job.json", "environment.json", "metrics.jsonl", "summary.json"}
     for file in ("summary.json", "environment.json"):
