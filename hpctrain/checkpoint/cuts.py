@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 import zlib
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpctrain.checkpoint.tensor_file import code_of
+from hpctrain.checkpoint.tensor_file import check_array
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import Shard, Slices, whole
 
@@ -43,7 +44,7 @@ class StoredArray:
 
     def __init__(self, dtype: str, shape: Sequence[int], parts: Sequence[Sequence[int]] = ()) -> None:
         """Takes a cut. Raises TypeError, ValueError or OverflowError if it is not valid."""
-        code_of(dtype)
+        check_array(dtype, shape)
         self.dtype, self.shape = dtype, tuple(shape)
         self._table = np.array(parts, np.int64).reshape(len(parts), 1 + 2 * len(shape))
         starts, stops = self._table[:, 1::2], self._table[:, 2::2]
@@ -72,6 +73,19 @@ class StoredArray:
         """Those that must be read for a box of the array."""
         table, starts, stops = self._distinct, [cut.start for cut in box], [cut.stop for cut in box]
         return _file_parts(table[((table[:, 1::2] < stops) & (table[:, 2::2] > starts)).all(axis=1)])
+
+
+def covers(boxes: Sequence[Slices], wanted: Slices) -> bool:
+    """Whether boxes inside `wanted` leave no gap. They may overlap, so their sizes do not tell."""
+    if wanted in boxes:
+        return True
+    dims = zip(wanted, *boxes, strict=True)
+    edges = [sorted({edge for cut in cuts for edge in (cut.start, cut.stop)}) for cuts in dims]
+    cells = np.zeros([len(dim) - 1 for dim in edges], bool)
+    for box in boxes:
+        spans = zip(edges, box, strict=True)
+        cells[tuple(slice(bisect_left(dim, cut.start), bisect_left(dim, cut.stop)) for dim, cut in spans)] = True
+    return bool(cells.all())
 
 
 def tensor_name(array: str, shape: Sequence[int], box: Slices) -> str:
@@ -136,6 +150,7 @@ def stored_arrays(manifest: Mapping[str, Any]) -> dict[str, StoredArray]:
     for kind, files in files_by_kind(manifest["files"]).items():
         for number, file in enumerate(files):
             for key, tensor in manifest["files"][file]["tensors"].items():
+                check_array(tensor["dtype"], tensor["shape"])
                 shape = tensor.get("global_shape", tensor["shape"])
                 spans = zip(tensor.get("starts", [0] * len(shape)), tensor["shape"], strict=True)
                 empty = {"dtype": tensor["dtype"], "shape": shape, "parts": []}

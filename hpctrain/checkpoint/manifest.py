@@ -206,7 +206,8 @@ def _head(storage: Storage, name: str) -> dict[str, Any] | None:
             is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in (FORMAT, ENCRYPTED_FORMAT)
     except (OSError, ValueError):
         return None
-    return head if is_whole and head.pop("head_checksum") == _checksum(head) else None
+    is_valid = is_whole and head.pop("head_checksum") == _checksum(head) and all(map(_is_count, head.values()))
+    return head if is_valid else None
 
 
 def _sizes(storage: Storage, name: str) -> dict[str, int]:
@@ -225,9 +226,13 @@ def _malformed(manifest: Mapping[str, Any]) -> str:
         return "list of files"
     numbers = {name: manifest.get(name) for name in ("step", "sequence")}
     numbers |= {f"bytes of {name!r}": entry.get("bytes") for name, entry in files.items()}
-    wrong = [name for name, value in numbers.items() if type(value) is not int or value < 0]
+    wrong = [name for name, value in numbers.items() if not _is_count(value)]
     wrong += [] if isinstance(manifest.get("written"), str) else ["written"]
     return ", ".join(wrong)
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and value >= 0
 
 
 def _checksum(manifest: Mapping[str, Any]) -> str:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from hpctrain.checkpoint import manifest
-from hpctrain.checkpoint.cuts import StoredArray, files_by_kind, kind_of, stored_arrays, tensor_name
+from hpctrain.checkpoint.cuts import StoredArray, covers, files_by_kind, kind_of, stored_arrays, tensor_name
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
@@ -48,6 +48,7 @@ class Checkpoint:
         content = content or _checked_manifest(storage, name)
         self._storage, self._name, self._save = storage, name, content.get("save", "")
         self.path = storage.location(name)
+        self._format: int = content["format"]
         self.step: int = content["step"]
         self.written: str = content["written"][:19]
         self._files: Mapping[str, Mapping[str, Any]] = content["files"]
@@ -91,6 +92,7 @@ class Checkpoint:
         stored = self.arrays[name]
         wanted = whole(stored.shape) if slices is None else slices
         result = np.empty([cut.stop - cut.start for cut in wanted], np.dtype(stored.dtype).newbyteorder("<"))
+        filled = []
         for part in stored.parts_for(wanted):
             if (common := overlap(wanted, part.slices)) is not None:
                 into = result[moved(common, wanted) or ...]
@@ -98,6 +100,9 @@ class Checkpoint:
                 with self._reading(file) as opened:
                     position = self._tensors(file, opened)[tensor_name(name, stored.shape, part.slices)]
                     read_box(opened, position, part.shape, moved(common, part.slices), into)
+                filled.append(common)
+        if not covers(filled, wanted):
+            raise CheckpointError(f"{self.path}: {manifest.NAME} is damaged: the parts of {name} leave a gap")
         return result.astype(stored.dtype, copy=False)
 
     def verify(self, part: int = 0, parts: int = 1) -> Checkpoint:
@@ -138,12 +143,11 @@ class Checkpoint:
 
     def _listed(self, file: str) -> dict[str, dict[str, Any]]:
         """The dtype and shape of each tensor that the manifest places in a file."""
-        if "tensors" in self._files[file]:  # formats 1 and 2
-            return dict(self._files[file]["tensors"])
+        with_unused: dict[str, dict[str, Any]] = self._files[file]["tensors"] if self._format < 3 else {}
         kind = kind_of(file)
         number, arrays = self._files_of[kind].index(file), {name: self.arrays[name] for name in self._arrays_of[kind]}
         parts = {stored: stored.parts_in(number) for stored in set(arrays.values())}
-        return {
+        return with_unused | {
             tensor_name(name, stored.shape, part.slices): {"dtype": stored.dtype, "shape": [*part.shape]}
             for name, stored in arrays.items()
             for part in parts[stored]
@@ -211,7 +215,10 @@ def _arrays(path: Location, content: Mapping[str, Any], files_of: Mapping[str, l
             raise ValueError("a part has no file")
     except (AttributeError, LookupError, OverflowError, TypeError, ValueError) as error:
         raise CheckpointError(f"{path}: {manifest.NAME} is damaged: it has no valid list of tensors") from error
+    room = sum(entry["bytes"] for entry in content["files"].values())
     for name, stored in arrays.items():
+        if stored.num_bytes > room:
+            raise CheckpointError(f"{path}: {name} needs {stored.num_bytes:,} bytes, but the files have {room:,}")
         if stored.num_stored < prod(stored.shape):
             raise CheckpointError(f"{path}: {name} has only {stored.num_stored:,} of {prod(stored.shape):,} elements")
     return arrays

@@ -8,9 +8,10 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from io import BufferedIOBase
 from math import prod
+from operator import index
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, cast
 
@@ -25,6 +26,7 @@ PIECE_BYTES = 2**20
 _METADATA = "__metadata__"
 _MOST_HEADER_BYTES = 100_000_000  # as in the safetensors library
 _CODES = ("BOOL", "U8", "I8", "U16", "I16", "F16", "U32", "I32", "F32", "U64", "I64", "F64", "C64")
+_DTYPES = frozenset(np.dtype(letter).name for letter in "?BbHheIifQqdF")
 
 
 class Values(Protocol):
@@ -113,10 +115,11 @@ class WeightFile:
                 end = file.seek(0, os.SEEK_END) - 8 - length
             header.pop(_METADATA, None)
             for name, tensor in header.items():
-                code, (start, stop) = tensor["dtype"], tensor["data_offsets"]
+                code, (start, stop) = tensor["dtype"], map(index, tensor["data_offsets"])
                 if code not in (*_CODES, "BF16"):
                     raise CheckpointError(f"{path}: {name} has the dtype {code}: save it in float32")
                 dtype = np.dtype({"BOOL": "?", "BF16": "<u2"}.get(code) or f"<{code[0].lower()}{int(code[1:]) // 8}")
+                check_array("float32" if code == "BF16" else dtype.name, tensor["shape"])
                 self.shapes[name], self._places[name] = tuple(tensor["shape"]), (code, dtype, 8 + length + start)
                 if not 0 <= start <= start + prod(tensor["shape"]) * dtype.itemsize == stop <= end:
                     raise CheckpointError(f"{path} is damaged or incomplete: it has no room for {name}")
@@ -162,6 +165,13 @@ def read_box(file: BinaryIO, position: int, shape: tuple[int, ...], box: Slices,
             rows[...] = piece[:, *box[1:]]
 
 
+def check_array(dtype: str, shape: Sequence[int]) -> None:
+    """Raise TypeError or ValueError unless an array can have this dtype and shape, which come from a file."""
+    if dtype not in _DTYPES or not isinstance(shape, list | tuple) or min(shape, default=0) < 0:
+        raise ValueError("no array has this dtype and shape")
+    np.ndarray(shape, dtype, bytes(8), strides=[0] * len(shape))  # NumPy's own limits, without any memory
+
+
 def num_bytes(array: Values) -> int:
     """The size of the complete array."""
     return prod(array.shape) * array.dtype.itemsize
@@ -180,6 +190,7 @@ def _pieces(array: Values) -> Iterator[np.ndarray]:
     if not array.shape:
         yield np.asarray(array[...])
         return
-    rows = max(1, PIECE_BYTES // max(1, prod(array.shape[1:]) * array.dtype.itemsize))
+    row_bytes = prod(array.shape[1:]) * array.dtype.itemsize
+    rows = max(1, PIECE_BYTES // row_bytes if row_bytes else array.shape[0])
     for start in range(0, array.shape[0], rows):
         yield array[start : start + rows]
