@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
-from hpctrain.comm.rank_ranges import ranges, ranks_in
+from hpctrain.comm.rank_ranges import ranges, runs_in
 from hpctrain.errors import InputError
 
 NUM_RECORDS = 256
@@ -30,6 +30,8 @@ FILE_BYTES = HEADER_BYTES + NUM_RECORDS * RECORD.size
 MAGIC = b"HPCFLT1\n"
 _COPY_HEADER = struct.Struct("=8sd")
 _COPY_MAGIC = b"HPCFLN1\n"
+_MOST_RANKS, _MOST_RANKS_OF_A_NODE = 2**20, 4096  # as in job/limits.py
+_MOST_SECONDS = 1e11  # since 1970
 
 OPEN, UNDER_WAY = 0.0, -1.0
 """Replace the end time: the rank is inside the call; the rank has started the operation and continues meanwhile."""
@@ -144,12 +146,15 @@ def label(members: Iterable[int], ordinal: int) -> str:
 
 def in_group(rank: int, label: str) -> bool:
     """Whether a rank of the world may be in the group of this name. Long names are cut, so the answer can be unsure."""
-    return is_cut(label) or rank in _members(label)
+    return is_cut(label) or any(rank in run for run in _members(label))
 
 
 @lru_cache(maxsize=8)  # a report asks for every rank
-def _members(label: str) -> set[int]:
-    return ranks_in(label.partition(" ")[0])
+def _members(label: str) -> list[range]:
+    try:
+        return [*runs_in(label.partition(" ")[0])]
+    except ValueError:  # damaged, or read while it was written
+        return [range(_MOST_RANKS)]
 
 
 def is_cut(label: str) -> bool:
@@ -169,8 +174,7 @@ def decode(memory: bytes | bytearray | memoryview) -> FlightLog:
     if len(memory) != FILE_BYTES or bytes(memory[: len(MAGIC)]) != MAGIC:
         raise InputError("it is no flight record")
     _, rank, size, pid, clock, host = HEADER.unpack_from(memory)
-    unpacked = (RECORD.unpack_from(memory, HEADER_BYTES + place * RECORD.size) for place in range(NUM_RECORDS))
-    records = [_record(fields, clock) for fields in unpacked if fields[0]]
+    records = [_record(fields, clock) for fields in RECORD.iter_unpack(memory[HEADER_BYTES:]) if fields[0]]
     return FlightLog(rank, size, pid, _text(host), sorted(records, key=lambda record: record.index))
 
 
@@ -194,15 +198,28 @@ def read_all(path: Path) -> Iterator[FlightLog]:
     try:
         content = path.read_bytes()
         if not content.startswith(_COPY_MAGIC):
-            yield decode(content)
+            yield _checked(decode(content))
             return
-        moment, joined = _COPY_HEADER.unpack_from(content)[1], zlib.decompress(content[_COPY_HEADER.size :])
+        moment, stream = _COPY_HEADER.unpack_from(content)[1], zlib.decompressobj()
+        joined = stream.decompress(content[_COPY_HEADER.size :], _MOST_RANKS_OF_A_NODE * FILE_BYTES + 1)
+        if not stream.eof:
+            raise InputError(f"it is truncated, or has more than {_MOST_RANKS_OF_A_NODE:,} ranks")
         for start in range(0, len(joined) or 1, FILE_BYTES):
-            yield replace(decode(joined[start : start + FILE_BYTES]), copied=moment)
+            yield _checked(replace(decode(joined[start : start + FILE_BYTES]), copied=moment))
     except OSError as error:
         raise InputError(f"{path} cannot be read: {error.strerror}") from error
     except (InputError, struct.error, zlib.error) as error:
         raise InputError(f"{path} cannot be read: {error}") from error
+
+
+def _checked(log: FlightLog) -> FlightLog:
+    if not 0 <= log.rank < log.size <= _MOST_RANKS:
+        raise InputError(f"it is damaged: it claims to be of rank {log.rank:,} of {log.size:,}")
+    if not abs(log.copied) < _MOST_SECONDS or not all(
+        abs(record.started) + abs(record.ended) < _MOST_SECONDS for record in log.records
+    ):
+        raise InputError("it is damaged: it has an impossible time")
+    return log
 
 
 def _record(fields: tuple[int, int, int, int, float, float, bytes], clock: float) -> Record:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 
 
 def ranges(ranks: Iterable[int]) -> str:
@@ -20,12 +21,15 @@ def ranges(ranks: Iterable[int]) -> str:
 
 def ranks_in(words: str) -> set[int]:
     """The ranks in a text written by `ranges`. Raises ValueError for other text."""
-    found: set[int] = set()
+    return {*chain.from_iterable(runs_in(words))}
+
+
+def runs_in(words: str) -> Iterator[range]:
+    """The same ranks as runs, which take no memory."""
     for part in filter(None, words.split(",")):
         run, _, step = part.partition(":")
         first, _, last = run.partition("-")
-        found.update(range(int(first), int(last or first) + 1, int(step or 1)))
-    return found
+        yield range(int(first), int(last or first) + 1, int(step or 1))
 
 
 def named(ranks: Iterable[int]) -> str:

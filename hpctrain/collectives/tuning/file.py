@@ -33,6 +33,7 @@ from hpctrain.whole_file import whole_file
 
 FORMAT = 1
 PACKAGED = Path(__file__).with_name("defaults.json")
+_MOST_RANKS = 2**20  # as in job/limits.py
 _AGAIN = "measure again: mpirun -n N python -m hpctrain.bench collectives --out FILE"
 
 
@@ -58,10 +59,10 @@ def read(path: Path, known: Collection[str]) -> tuple[TuningTable, ...]:
 
 def _tables(path: Path) -> tuple[TuningTable, ...]:
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise SettingsError(f"the tuning file {path} cannot be read (in {Path.cwd()}): {error.strerror}") from error
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise SettingsError(f"{path} is not a tuning file, because it is not JSON ({error}); {_AGAIN}") from error
     found = content.get("format") if isinstance(content, dict) else None
     if found != FORMAT:
@@ -123,22 +124,40 @@ def _entry(table: TuningTable) -> dict[str, Any]:
 
 def _table(entry: dict[str, Any]) -> TuningTable:
     sizes = tuple(entry["bytes"])
+    if not sizes:
+        raise ValueError('"bytes" is empty')
+    _check_numbers("bytes", sizes)
+    _check_numbers("microseconds", [time for row in entry["microseconds"].values() for time in row if time is not None])
+    for key in ("num_nodes", "ranks_per_node"):
+        if type(entry[key]) is not int or not 1 <= entry[key] <= _MOST_RANKS:
+            raise ValueError(f'"{key}" is {entry[key]!r:.40}, but must be a whole number from 1 to {_MOST_RANKS:,}')
+    names = tuple(line["use"] for line in entry["all_reduce"])
+    if not all(isinstance(text, str) for text in (entry["library"], entry.get("processor", ""), *names)):
+        raise ValueError('"library", "processor" and "use" must be texts')
     seconds = {name: tuple(time and time * 1e-6 for time in times) for name, times in entry["microseconds"].items()}
     if any(len(times) != len(sizes) for times in seconds.values()):
         raise ValueError(f"not every algorithm has {len(sizes)} times")
     bounds = [its["up_to_bytes"] for its in entry["all_reduce"]]
     if bounds[-1:] != [None] or any(low >= high for low, high in pairwise(bounds[:-1])):
         raise ValueError('"up_to_bytes" must rise, and must be null in the last line')
+    _check_numbers("up_to_bytes", bounds[:-1])
     return TuningTable(
         library=entry["library"],
-        shape=Shape(entry["num_nodes"], entry["ranks_per_node"], entry["crowded"]),
+        shape=Shape(entry["num_nodes"], entry["ranks_per_node"], bool(entry["crowded"])),
         measured=entry["measured"],
         links=Links(**{level: _link(link) for level, link in entry["links"].items()}),
         sizes=sizes,
         seconds=seconds,
-        thresholds=Thresholds(tuple(bounds[:-1]), tuple(its["use"] for its in entry["all_reduce"])),
+        thresholds=Thresholds(tuple(bounds[:-1]), names),
         processor=entry.get("processor", ""),
     )
+
+
+def _check_numbers(key: str, values: Sequence[Any]) -> None:
+    """Within these limits, no product or ratio of the cost model overflows."""
+    for value in values:
+        if not isinstance(value, (int, float)) or not (1e-30 < value < 1e30 or value == 0):
+            raise ValueError(f'"{key}" has {value!r:.40}, but needs 0 or numbers between 1e-30 and 1e30')
 
 
 def _link_entry(link: Link | None) -> dict[str, float] | None:
@@ -153,4 +172,5 @@ def _link(entry: dict[str, float] | None) -> Link | None:
     if entry is None:
         return None
     speed = entry.get("gbytes_per_second")
+    _check_numbers("links", [entry["alpha_us"], speed or 0])
     return Link(entry["alpha_us"] * 1e-6, 1e-9 / speed if speed else 0.0)

@@ -53,13 +53,13 @@ class TuningTable:
     def for_shape(self, shape: Shape) -> TuningTable:
         """The table converted to another shape: every time is scaled as predicted by the cost model.
 
-        Nothing changes for the measured shape, and if the costs of the links are unknown.
+        Nothing changes for the measured shape, if the costs of the links are unknown, and if a size has no time.
         """
         if (shape.num_nodes, shape.ranks_per_node) == (self.shape.num_nodes, self.shape.ranks_per_node):
             return self
         seconds = {
             name: tuple(
-                time and time * self._change(name, num_bytes, shape)
+                time * self._change(name, num_bytes, shape) if time else None
                 for time, num_bytes in zip(times, self.sizes, strict=True)
             )
             for name, times in self.seconds.items()
@@ -67,6 +67,8 @@ class TuningTable:
         # On one node, only algorithms in shared memory compare the arrays of the ranks; messages were not faster.
         comparing = {name: its for name, its in seconds.items() if name not in ALL_REDUCES_BY_MESSAGES}
         candidates = comparing if shape.num_nodes == 1 and comparing else seconds
+        if not candidates or not all(map(any, zip(*candidates.values(), strict=True))):
+            return self
         return replace(self, shape=shape, seconds=seconds, thresholds=best_thresholds(self.sizes, candidates))
 
     def _change(self, name: str, num_bytes: int, shape: Shape) -> float:

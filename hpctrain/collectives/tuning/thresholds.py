@@ -108,7 +108,7 @@ def _crossing(sizes: Sequence[int], seconds: Seconds, index: int, name: str, fol
     here, there = (_log_ratio(seconds[following][place], seconds[name][place]) for place in (index, index + 1))
     if here is not None and there is not None and here > 0 > there:
         share = here / (here - there)
-    return int(sizes[index] * float(sizes[index + 1] / sizes[index]) ** share)
+    return int(sizes[index] * float(sizes[index + 1] / max(sizes[index], 1)) ** share)
 
 
 def _log_ratio(time: float | None, other: float | None) -> float | None:
