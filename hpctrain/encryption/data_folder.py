@@ -58,10 +58,20 @@ class EncryptedFolder:
     @cached_property
     def sizes(self) -> Mapping[str, int]:
         """The number of decrypted bytes of each file."""
-        index = json.loads(self._key.unseal(self._stored(INDEX), ["index"], self._root / INDEX))
-        if index["format"] != FORMAT:
-            raise DataError(f"{self._root} has format {index['format']}, but this version of hpctrain reads {FORMAT}")
-        return dict(index["files"])
+        path = self._root / INDEX
+        try:
+            index = json.loads(self._key.unseal(self._stored(INDEX), ["index"], path))
+            if (version := index["format"]) != FORMAT:
+                raise DataError(f"{self._root} has format {version}, but this version of hpctrain reads {FORMAT}")
+            sizes: dict[str, int] = {**index["files"]}
+            names = os.fsencode("/".join(["", *sizes, ""]))  # one search for millions of files
+            if any(wrong in names for wrong in (b"/../", b"//", b"\0")):
+                raise ValueError
+            if not all(type(size) is int and size >= 0 for size in sizes.values()):
+                raise ValueError
+        except (ValueError, LookupError, TypeError, RecursionError):
+            raise DataError(f"{path} is damaged: it must list files inside its folder, with their sizes") from None
+        return sizes
 
     @cached_property
     def names(self) -> list[str]:

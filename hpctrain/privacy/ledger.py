@@ -51,15 +51,13 @@ class LedgerFiles:
             check_format(content, str(self.key))
             entries = np.frombuffer(journal, ENTRY, len(journal) // ENTRY.itemsize)
             entries = entries[: len(np.trim_zeros(entries["noise"], "b"))]  # a crash may leave zeros
-            steps = np.unique(entries["step"]) - content["first_step"]
-            is_valid = (entries["noise"] > 0) & np.isin(entries["start"], range(len(content["secrets"])))
-            if not (is_valid.all() and np.array_equal(steps, np.arange(len(steps)))):
+            if not _is_consistent(content, entries):
                 raise ValueError
         except FileNotFoundError:
             return None
         except OSError as error:
             raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             raise DataError(
                 f"{self.key} or {self.steps.name} is damaged: remove both to continue with the budget of the "
                 "checkpoint, which does not count later steps"
@@ -88,6 +86,23 @@ class LedgerFiles:
                     os.fsync(journal.fileno())
         except OSError as error:
             raise HpctrainError(f"cannot write {self.steps}: {why_not_written(error, self.steps)}") from error
+
+
+def _is_consistent(content: Mapping[str, Any], entries: np.ndarray) -> bool:
+    """Whether every step is counted, and has a secret. Values of other types may raise Python's errors."""
+    first, history, keys = content["first_step"], dict(content["history"]), content["secrets"]
+    num_samples, batch_size = content["sampling"] or (1, 0)
+    steps, places = np.unique(entries["step"], return_index=True)
+    return bool(
+        [type(content[name]) for name in ("id", "secrets", "fingerprint")] == [str, list, dict]
+        and all(type(count) is int and count >= 0 for count in (first, num_samples, batch_size, *history.values()))
+        and max(batch_size, 1) <= num_samples
+        and first <= sum(history.values())
+        and all(1e-100 < noise < 1e100 for noise in (*history, *np.unique(entries["noise"])))
+        and all(len(bytes.fromhex(key)) == 32 for key in keys)
+        and np.isin(entries["start"], range(len(keys))).all()
+        and np.array_equal(steps[places.argsort()] - first, np.arange(len(steps)))
+    )
 
 
 def check_format(content: Mapping[str, Any], name: str) -> None:
