@@ -6,13 +6,18 @@ values are `outputs * target_divisor + target_shift`.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Mapping, Sequence
+from math import prod
+from pathlib import Path
 
 import numpy as np
 
 from hpctrain.data.dataset import Preparation
+from hpctrain.data.sources.files import reading
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
+from hpctrain.encryption.cipher import SecretKey
 
 
 def to_arrays(
@@ -53,6 +58,36 @@ def to_arrays(
         "target_shift": _or(mean, 0.0),
         "target_divisor": _or(deviation, 1.0),
     }
+
+
+def read_arrays(path: Path, key: SecretKey | None = None) -> dict[str, np.ndarray]:
+    """The content of the file. Raises InputError."""
+    with reading(str(path), TypeError, AttributeError):
+        content = key.unseal(path.read_bytes(), [path.name], path) if key else path.read_bytes()
+        with np.lib.npyio.NpzFile(io.BytesIO(content)) as archive:
+            arrays = dict(archive)
+        try:
+            _check(arrays)
+        except KeyError as error:
+            raise ValueError(f"it has no array {error}") from None
+    return arrays
+
+
+def _check(arrays: Mapping[str, np.ndarray]) -> None:
+    """Raise ValueError unless the arrays fit together."""
+    shape, outputs = arrays["shape"], arrays["num_outputs"].reshape(1)
+    stored, classes = arrays.get("sample_shape", shape), arrays["classes"]
+    if (
+        any(row.ndim != 1 for row in (shape, stored, classes, arrays["features"], arrays["target_shape"]))
+        or any(row.dtype.kind != "i" or (row < 0).any() for row in (shape, stored, outputs))
+        or np.dtype(str(arrays["dtype"])).kind not in "fi"
+        or prod(stored.tolist()) != prod(shape.tolist())
+        or len(classes) not in (0, int(arrays["num_outputs"]))
+    ):
+        raise ValueError("its shapes, dtype and classes do not fit together")
+    for name in ("fill", "shift", "divisor", "target_shift", "target_divisor"):
+        if np.broadcast_to(arrays[name], (1, *(outputs if "target" in name else shape))).dtype.kind != "f":
+            raise ValueError(f"{name} has no real numbers")
 
 
 def from_arrays(arrays: Mapping[str, np.ndarray]) -> Preparation:

@@ -23,7 +23,7 @@ _UNPADDED_NUMBER = re.compile(r"[+-]?(0|[1-9][0-9]*)")
 _FIRST_LOOK = 2**14
 _MOST_DIGITS = 18  # of an integer that a program may have written with a decimal point
 _NUMBER = re.compile(
-    r"\s*[+-]?(([0-9]+\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|inf(inity)?|nan)\s*", re.ASCII | re.IGNORECASE
+    r"\s*[+-]?(([0-9]++\.?[0-9]*+|\.[0-9]+)(e[+-]?[0-9]+)?|inf(inity)?|nan)\s*", re.ASCII | re.IGNORECASE
 )
 
 

@@ -7,6 +7,7 @@ or a table fits into the memory of this machine is checked later, by `train/fore
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from math import inf
 from typing import Any
 
@@ -26,6 +27,8 @@ RUNS = 10_000
 """Of a study."""
 VARIANTS = 1000
 """Of a study."""
+_DEPTH = 100
+_BITS = 14_284  # Python prints 4,300 digits
 
 SETTINGS: Mapping[str, float] = {
     "run.local_ranks": RANKS_OF_A_NODE,
@@ -151,6 +154,18 @@ def past_limits(section: str, table: Mapping[str, Any]) -> Iterator[tuple[str, s
         elif (number := _largest(entries or [value])) > SETTINGS.get(name, inf):
             verb = "is" if entries is None else "has an entry of"
             yield key, f"{name} {verb} {written(number)}, but must be {_at_most(SETTINGS[name])}"
+
+
+def too_large_to_show(tables: Mapping[str, Any]) -> str:
+    """Why Python could not print or copy these parsed values; empty if it can."""
+    level = [*tables.values()]
+    for _ in range(_DEPTH):
+        if any(type(value) is int and value.bit_length() > _BITS for value in level):
+            return "a number has thousands of digits (see docs/limits.md)"
+        inner = [value.values() if type(value) is dict else value for value in level if type(value) in (dict, list)]
+        if not (level := [*chain.from_iterable(inner)]):
+            return ""
+    return "tables or lists are nested too deeply"
 
 
 def check_flags(given: Mapping[str, Any]) -> None:

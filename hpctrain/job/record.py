@@ -18,6 +18,7 @@ from typing import Any
 from hpctrain.access import Access
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import sections
+from hpctrain.job.limits import too_large_to_show
 from hpctrain.job.settings import Job
 from hpctrain.url import without_credentials
 
@@ -93,6 +94,8 @@ def read_record(path: Path, text: str = "") -> JobRecord:
         raise DataError(f"{path} cannot be read: it is not JSON ({error})") from None
     if not isinstance(content, dict):
         raise DataError(f"{path} is damaged: it contains no sections with settings")
+    if problem := too_large_to_show(content):
+        raise DataError(f"{path} is damaged: {problem}")
     version = content.pop("format", None)
     if version not in (None, FORMAT):
         raise SettingsError(

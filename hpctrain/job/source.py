@@ -13,6 +13,7 @@ from typing import Any, get_args, get_origin
 
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
+from hpctrain.job.limits import too_large_to_show
 from hpctrain.job.pretrained import defaults_of_kind
 from hpctrain.job.unused import REPLACES, USED_WITH, default_of, missing_kind
 
@@ -176,7 +177,7 @@ def _others(path: Path) -> str:
 
 def _parse(name: str, text: str) -> Tables:
     try:
-        return tomllib.loads(text)
+        tables = tomllib.loads(text)
     except RecursionError:
         raise SettingsError(f"{name}: brackets are nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
@@ -193,6 +194,9 @@ def _parse(name: str, text: str) -> Tables:
         raise SettingsError(f"{name}, line {line}, column {column}: not TOML: {reason}: {shown}{hint}") from None
     except ValueError:
         raise SettingsError(f"{name}: a number has thousands of digits (see docs/limits.md)") from None
+    if problem := too_large_to_show(tables):
+        raise SettingsError(f"{name}: {problem}")
+    return tables
 
 
 def _value(text: str, path: Sequence[str]) -> Any:
@@ -202,7 +206,7 @@ def _value(text: str, path: Sequence[str]) -> Any:
         table = tomllib.loads(f"value = {text}")
     except (ValueError, RecursionError):  # not TOML, or a number with more digits than Python reads
         table = {}
-    value = table["value"] if table.keys() == {"value"} else text
+    value = table["value"] if table.keys() == {"value"} and not too_large_to_show(table) else text
     if kind is str and not isinstance(value, str):
         return text
     if _is_list_of_texts(kind) and not (isinstance(value, list) and all(isinstance(its, str) for its in value)):

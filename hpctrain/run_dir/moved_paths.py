@@ -30,9 +30,11 @@ def with_present_paths(record: JobRecord) -> JobRecord:
         for name in PATH_SETTINGS
         if isinstance(path := record.settings.get(name), str)
     }
-    model = str(record.settings.get("model.pretrained", ""))
+    model = record.settings["model.pretrained"] if "model.pretrained" in found else ""
     if model and not os.path.isabs(model):  # it may be a name on the hub, like which any folder may be called
-        is_there = found["model.pretrained"].endswith(model) and Path(found["model.pretrained"], "config.json").exists()
+        is_there = found["model.pretrained"].endswith(model) and os.path.exists(
+            f"{found['model.pretrained']}/config.json"
+        )
         found["model.pretrained"] = found["model.pretrained"] if is_there else model
     return replace(record, settings={**record.settings, **found})
 

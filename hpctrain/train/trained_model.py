@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.data.open import open_data
-from hpctrain.data.preparation_file import from_arrays
+from hpctrain.data.preparation_file import from_arrays, read_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
@@ -244,9 +243,7 @@ def load_model(
 def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
     """The content of preparation.npz. For a run of the first release, which wrote none, it is found from the data."""
     if run_dir.preparation.exists():
-        path, key = run_dir.preparation, run_dir.key
-        with np.load(io.BytesIO(key.unseal(path.read_bytes(), [path.name], path)) if key else path) as arrays:
-            return dict(arrays)
+        return read_arrays(run_dir.preparation, run_dir.key)
     job = with_present_paths(record).job()
     try:
         settings = as_first_release(job.data) if record.is_of_first_release else job.data

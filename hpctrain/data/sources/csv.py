@@ -40,6 +40,7 @@ from hpctrain.errors import DataError
 _CELLS_AT_ONCE = 2**18
 _ROWS_AT_ONCE = 8192  # with more lists, Python's garbage collection takes longer than the parsing
 _SHOWN_CHARACTERS = 60
+_LONG_WORD, _MOST_PADDED_BYTES = 10_000, 2**28
 _HEAD_BYTES = 256 * 2**10
 _HEAD_RECORDS = 200
 _EXCELS_DELIMITER = re.compile(r'"?sep=(.)"?\s*')
@@ -115,7 +116,7 @@ class Csv(Source):
         places = [self._places[name] for name in names]
         records = (cells for _, chunk in self._chunks(rows) for cells in chunk)
         words = [_target(cells[place]) for cells in records for place in places]
-        return np.array(words, np.str_).reshape(len(rows), len(names))
+        return self._word_array(rows, words).reshape(len(rows), len(names))
 
     def where(self, row: int, position: int | None = None) -> str:
         """The line of the file, and the column."""
@@ -303,7 +304,18 @@ class Csv(Source):
                     words[place] = self.number_format.plain(word)
                 except ValueError:
                     raise self._bad_cell(int(rows[place]), TARGET, word) from None
-        return np.array(words)
+        return self._word_array(rows, words)
+
+    def _word_array(self, rows: Indices, words: list[str]) -> np.ndarray:
+        """NumPy pads every word to the longest, so a small file with one long cell could take all memory."""
+        longest = max(words, key=len, default="")
+        if len(longest) > _LONG_WORD and 4 * len(longest) * len(self) > _MOST_PADDED_BYTES:
+            row = int(rows[words.index(longest) * len(rows) // len(words)])
+            raise DataError(
+                f"{self.where(row)}: a label or category has {len(longest):,} characters ({_short(longest)!r}), too "
+                f"many for {len(self):,} samples: shorten it, or remove a quote that joins lines"
+            )
+        return np.array(words, f"U{len(longest) or 1}")
 
     def _bad_cell(self, row: int, position: int, cell: str) -> DataError:
         problem = self.number_format.problem(cell)

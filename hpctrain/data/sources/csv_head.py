@@ -14,6 +14,7 @@ from hpctrain.data.targets import is_number
 _DELIMITERS = ",;\t|"
 _ENOUGH = 5  # records below the first that are needed to know the usual values of a column
 _MANY = 5  # from this number of columns on, consecutive numbers are not an accident
+_MOST_DIGITS = 4300  # that int() reads
 _WHOLE = re.compile(r"\d+")
 
 
@@ -122,7 +123,7 @@ def is_second_header(second: Sequence[str], below: Sequence[Sequence[str]]) -> b
 def _is_numbered(record: Sequence[str]) -> bool:
     """Whether the numbers in a record are consecutive integers; a single one must equal its place."""
     cells = [(place, cell.strip()) for place, cell in enumerate(record) if is_number(cell)]
-    if not cells or not all(_WHOLE.fullmatch(cell) for _, cell in cells):
+    if not cells or not all(_WHOLE.fullmatch(cell) and len(cell) <= _MOST_DIGITS for _, cell in cells):
         return False
     numbers = [int(cell) for _, cell in cells]
     return numbers == [*range(numbers[0], numbers[0] + len(numbers))] and (

@@ -21,6 +21,7 @@ from hpctrain.errors import DataError
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _ROLE_NAMES: dict[Role, tuple[str, ...]] = {"train": ("train",), "test": ("t10k", "test")}
 _MOST_HEADER_BYTES = 4 + 4 * 255
+_MOST_AXES = 32  # of arrays in NumPy 1
 _EXPECTED = "an IDX file of images, the beginning of its name, or a folder with files of images and labels"
 
 
@@ -87,10 +88,10 @@ def read_idx(path: Place) -> RowArray:
             f"{path} has {size:,} bytes, but its header specifies {expected:,}: {[*shape]} values of "
             f"{dtype.name}; it is truncated or damaged"
         )
-    if content is not None:
-        return content[begin:].view(dtype).reshape(shape)
+    if len(shape) > _MOST_AXES or 0 in shape[1:]:
+        raise DataError(f"{path} has the shape {[*shape]}, but needs values in a sample, and at most {_MOST_AXES} axes")
     with reading(str(path)):
-        return rows_at(path, begin, shape, dtype)
+        return rows_at(path, begin, shape, dtype) if content is None else content[begin:].view(dtype).reshape(shape)
 
 
 def _read_labels(labels: Place, images: Place, inputs: RowArray) -> np.ndarray:
