@@ -43,7 +43,7 @@ TEST_READY := .venv/.ready-mpi,torch,report,data,live,pretrained,dev
 GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 
 .PHONY: help train test test-all test-unit test-parallel test-emulated test-system test-gpu emulator check format hooks bench tune bench-gpu clean
-.PHONY: docs soak test-versions test-oldest test-newest test-system-mpi
+.PHONY: docs fuzz soak test-versions test-oldest test-newest test-system-mpi
 .NOTPARALLEL:
 
 help:  ## list these commands
@@ -100,6 +100,10 @@ test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)
+
+fuzz: $(TEST_READY)  ## a million changed files for the readers, with atheris: ARGS="csv idx --cases 50000 --seed 2"
+	$(VENV)/bin/python -m pip install -c constraints.txt atheris
+	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.fuzz --atheris $(ARGS)
 
 # TESTS=test-unit, for example, runs a part.
 TESTS ?= test
