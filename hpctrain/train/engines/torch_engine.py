@@ -139,7 +139,7 @@ class TorchEngine(TorchChunks):
         def note(tensor: torch.Tensor) -> torch.Tensor:
             memory = tensor.untyped_storage()
             kept[memory.data_ptr()] = memory.nbytes()
-            return tensor
+            return tensor.detach()  # an output would refer to its own node, and the model would never be freed
 
         with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
             forward()
