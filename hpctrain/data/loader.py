@@ -104,6 +104,11 @@ class Loader:
         """Global batches in one pass over the data; the last may be smaller."""
         return num_batches(len(self._dataset), self.batch_size)
 
+    def full_batch(self) -> tuple[int, int]:
+        """The samples that this rank has of a full batch, if it can read any; and those of all ranks."""
+        length = min(self.batch_size, len(self._dataset))
+        return len(range(length)[self._share(length)]), length
+
     def evaluation_length(self, batch_size: int) -> int:
         """Number of global batches in `evaluation`."""
         return num_batches(len(self._dataset), batch_size)

@@ -67,6 +67,7 @@ SETTINGS: Mapping[str, float] = {
     "schedule.step_size": ANY,
     "schedule.decay_steps": ANY,
     "schedule.patience": ANY,
+    "parallel.trial_seconds": inf,
     "parallel.data": RANKS,
     "parallel.pipeline": STAGES,
     "parallel.tensor": RANKS_OF_A_NODE,

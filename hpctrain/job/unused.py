@@ -70,6 +70,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "schedule.final_factor": {"schedule.name": ("cosine", "warmup_stable_decay", "plateau")},
     "schedule.decay_steps": {"schedule.name": ("warmup_stable_decay",)},
     **{f"schedule.{key}": {"schedule.name": ("plateau",)} for key in ("metric", "mode", "patience")},
+    "parallel.trial_seconds": {"parallel.strategy": ("auto",)},
     "parallel.allow_approximate": {"parallel.strategy": ("auto",)},
     **{
         f"parallel.{key}": {"parallel.strategy": having(key)}

@@ -82,6 +82,10 @@ class UserModule:
         self._samples: SplitSamples | None = None
         self.notes = why_whole(module)
 
+    def layers_with_weights(self) -> list[torch.nn.Module]:
+        """The modules that have parameters of their own."""
+        return [layer for layer in self._module.modules() if layer._parameters]
+
     def split_samples(self, axes: ModelAxes) -> None:
         """`check_split` finds their rows, because these also pass through split layers."""
         first, asked = next(tensors_in(self._inputs), None), f"domain={axes.domain.size}"

@@ -73,7 +73,7 @@ class SampleReader:
 
     def __init__(self, dataset: Any, collate: Collate | None, *, seed: int, rank: int, **options: Any) -> None:
         """`rank` is for messages. Raises SettingsError for `options` that are unknown or invalid."""
-        self._rank, self._requests = rank, _Requests()
+        self.dataset, self._rank, self._requests = dataset, rank, _Requests()
         self._batches = _Batches(dataset, collate or default_collate, seed)
         self._loader = data_loader(self._batches, options, self._requests)
         self._options, self._is_reading = options, False

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -66,10 +68,13 @@ class BuiltInWorkload:
     def __init__(self, job: Job, data: OpenedData, group: Group) -> None:
         self.training, self.group, self.train = job.training, group, data.train
         self._data, self._builder = data, engine_builder(job, data, group)
+        self._weights: list[Callable[[], object]] = []
 
     def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
         """Each call creates a new model."""
         model = create_model(job, self._data, size_check)
+        if job.model.factory:
+            self._weights += map(weakref.ref, cast(Any, model).layers_with_weights())
         return split_model(model, axes) if axes else model
 
     def first_samples(self, num_samples: int, blocks: Blocks) -> Batch:
@@ -83,6 +88,10 @@ class BuiltInWorkload:
     def optimizer_slots(self, engine: TimedEngine) -> float:
         """As the settings say."""
         return len(build_optimizer(self._builder.optimizer, []).slots)
+
+    def release_weights(self) -> Sequence[Callable[[], object]]:
+        """See `Workload`. Layers stand for their parameters, which torch cannot swap if they have weak references."""
+        return self._weights
 
     def refusal(self, job: Job) -> str:
         """The rules of the settings know all reasons."""

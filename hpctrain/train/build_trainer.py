@@ -20,7 +20,7 @@ from hpctrain.train.build_model import BuiltInWorkload
 from hpctrain.train.built_in_task import BuiltInTask
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.engines.engine import Engine
-from hpctrain.train.forecast.memory_check import agreed_room, check_threads, size_check
+from hpctrain.train.forecast.memory_check import check_threads
 from hpctrain.train.forecast.strategy_candidates import Candidates, chosen_before, in_words
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
@@ -53,14 +53,12 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     _import_library(job, run)
 
     # The strategy, if it is left to a forecast.
-    expected = None
+    expected, timed = None, dict[str, float]()
     if job.parallel.strategy == "auto":
-        from hpctrain.train.forecast.choose_strategy import choose_together
+        from hpctrain.train.auto_strategy import choose_strategy
 
-        with task.workload(job, data) as workload:
-            fits = size_check(job, workload.train, mesh, agreed_room(job.parallel, group))
-            choice = choose_together(job, workload, fits)
-        job, expected, notes = choice.taken.job, choice.taken.step, [str(choice)]
+        choice = choose_strategy(job, run, task, data, mesh)
+        job, expected, timed, notes = choice.taken.job, choice.taken.step, {**choice.timed}, [str(choice)]
         if mesh != (mesh := Plan.fit(job.parallel, group.size)):
             data = task.open_data(job, mesh)
 
@@ -95,6 +93,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         numbers=part.numbers,
         has_perplexity="perplexity" in metrics_of(job),
         expected=part.expected,
+        trial_steps=timed,
         notes=(*plan.notes, *notes, *part.notes, *_unused_bfloat16(job, part.engine)),
         balance=Balance(plan, part.train_loader, batch_size, run.timer) if job.parallel.balance == "measured" else None,
         retries=part.retries,

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
+from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
 from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData
@@ -27,7 +28,7 @@ from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.model_state import ModelState
 from hpctrain.run.run import Run
-from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder
+from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
@@ -61,7 +62,18 @@ class BuiltInTask:
         """See `JobTask`."""
         return nullcontext(BuiltInWorkload(job, data, self._run.world))
 
-    def divide(self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
+    @contextmanager
+    def trial(self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep) -> Iterator[tuple[TaskOnRank, Batch]]:
+        """See `JobTask`."""
+        part = self.divide(job, data, mesh, expected, is_trial=True)
+        own, global_size = part.train_loader.full_batch()
+        batch = self._run.session.world.ranks.each(lambda: first_samples(cast(OpenedData, part.data), own))
+        yield part, replace(batch, global_size=global_size)
+        part.synchronizer.close()
+
+    def divide(
+        self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None, *, is_trial: bool = False
+    ) -> TaskOnRank:
         """The model, its parallel form, its engine, and the loaders."""
         run, group, ranks = self._run, self._run.world, self._run.session.world.ranks
 
@@ -83,7 +95,7 @@ class BuiltInTask:
             choose_cut=cut.choose,
             optimizer_of=lambda stage: builder.optimizer_of(self._with_memory_format(stage, job, data, mesh)),
             read_gradients=False,
-            warn=run.note,
+            warn=(lambda text: None) if is_trial else run.note,
         )
         plan = synchronizer.plan
         check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)

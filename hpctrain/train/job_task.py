@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from hpctrain.collectives.group import Group
+from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader
 from hpctrain.data.sources.retries import Retries
 from hpctrain.layout.mesh import Mesh
@@ -80,6 +81,14 @@ class JobTask(Protocol):
 
     def workload(self, job: Job, data: Any) -> AbstractContextManager[Workload]:
         """Context in which forecasts may time the model, on any of the ranks."""
+
+    def trial(
+        self, job: Job, data: Any, mesh: Mesh, expected: MeshStep
+    ) -> AbstractContextManager[tuple[TaskOnRank, Batch]]:
+        """Context with this rank's part of a model that the run does not know, and its part of a batch.
+
+        `data` may be those of another mesh. After an exception nothing is closed, because that needs all ranks.
+        """
 
     def divide(self, job: Job, data: Any, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
         """Create this rank's part. `expected`: the forecast of a step, if the choice of the strategy has made one."""

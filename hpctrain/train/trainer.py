@@ -67,6 +67,7 @@ class Trainer:
         model_name, numbers: for the header, e.g. "cnn" and "float32, torch".
         has_perplexity: whether the exponential of the loss is reported.
         expected: the forecast for a step; None if the model was not timed.
+        trial_steps: seconds of a step of the candidates that `parallel.strategy=auto` has timed.
         notes: for the user, on how the ranks share the work.
         balance: divides batches by the speeds of the ranks; None: they are divided equally.
         retries: of remote data, whose loaders defer their errors; None: all data are local.
@@ -98,6 +99,7 @@ class Trainer:
     retries: Retries | None = None
     callbacks: Sequence[Callback] = ()
     schedule: Schedule = field(default_factory=Schedule)
+    trial_steps: Mapping[str, float] = field(default_factory=dict)
     early_stop: Mapping[str, Any] = field(default_factory=dict, init=False)
     weights_sha256: str = field(default="", init=False)
     read_error: HpctrainError | None = field(default=None, init=False)

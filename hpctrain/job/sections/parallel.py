@@ -11,6 +11,8 @@ from hpctrain.job.sections.section import FilePath, Section, Words
 from hpctrain.job.strategies import StrategyName
 
 Axis = Literal["tensor", "domain", "experts", "data", "pipeline"]
+OF_AUTO = ("allow_approximate", "trial_seconds")
+"""Settings that steer the choice of "auto", and are not part of its result."""
 AXES: tuple[Axis, ...] = ("tensor", "domain", "experts", "data", "pipeline")
 
 
@@ -53,6 +55,11 @@ class Parallel(Section):
     )
     allow_approximate: bool = Field(
         False, description="auto: also consider strategies in which the weights of ranks temporarily differ"
+    )
+    trial_seconds: float = Field(
+        30.0,
+        ge=0.0,
+        description="auto: time limit for a trial of the two best candidates, if their forecasts overlap; 0: no trial",
     )
     gradient_sync: Literal["auto", "node_shared", "replicated"] = Field(
         "auto",

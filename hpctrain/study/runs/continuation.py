@@ -15,6 +15,7 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import written
 from hpctrain.job.inherit import OF_ONE_START, inherit
 from hpctrain.job.record import JobRecord, read_record
+from hpctrain.job.sections.parallel import OF_AUTO
 from hpctrain.job.settings import Data
 from hpctrain.job.source import JobSource
 from hpctrain.job.unused import missing_kind
@@ -187,7 +188,7 @@ def _differences(plan: StudyPlan, planned: PlannedRun, record: JobRecord) -> Ite
     job = plan.load_job(planned)
     tables = job.model_dump()
     if job.parallel.strategy == "auto":
-        given = job.parallel.model_fields_set - {"allow_approximate"}
+        given = job.parallel.model_fields_set - {*OF_AUTO}
         tables["parallel"] = {key: value for key, value in job.parallel if key in given and value != "auto"}
     now = {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
     for name, then in record.settings.items():

@@ -1,10 +1,15 @@
-"""`parallel.strategy = "auto"`: estimates the time of a step for each way to divide the work, and selects one."""
+"""`parallel.strategy = "auto"`: estimates the time of a step for each way to divide the work, and selects one.
+
+The shortest forecast does not always win, because repeated timings differ: see `_take`. All options use the same links,
+so they are compared with the links at their fastest, and at their slowest. Only two get a trial, because each needs its
+own model, communicators and shared memory, whereas a forecast needs the memory of one block.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
 from typing import Protocol
@@ -13,6 +18,7 @@ from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.errors import MemoryShortage, ModelError, SettingsError
 from hpctrain.formatting import columns, duration, interval, percent, size
 from hpctrain.job.settings import Job
+from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.axes import ModelAxes
@@ -113,17 +119,21 @@ class StrategyChoice:
         options: all options with a forecast, the fastest first.
         free_bytes: memory available to a rank.
         reason: a sentence.
+        rival: the option that a trial should compare with `taken`; None if the forecasts are enough.
+        timed: seconds of a step in the trial, by the text of each option; first the one that the forecasts prefer.
     """
 
     taken: StrategyOption
     options: tuple[StrategyOption, ...]
     free_bytes: float
     reason: str
+    rival: StrategyOption | None = None
+    timed: Mapping[str, float] = field(default_factory=dict)
 
     def __str__(self) -> str:
         """The reason, and a table in which ">" marks the selected option."""
-        shown = self.options[:_MOST_ROWS]
-        shown = shown if self.taken in shown else (*shown[:-1], self.taken)
+        rows_for = sorted(self.options, key=lambda option: option not in (self.taken, self.rival))[:_MOST_ROWS]
+        shown = [option for option in self.options if option in rows_for]
         names = [
             "data x pipeline x domain x tensor",
             "step",
@@ -155,10 +165,14 @@ class StrategyChoice:
         """Why an option was selected, or was not."""
         if option is self.taken:
             return "taken"
+        if seconds := self.timed.get(str(option)):
+            return "slower in the trial" if seconds > self.timed[str(self.taken)] else "as fast in the trial"
         if option.memory_bytes > self.free_bytes:
             return "too much memory"
         if option.step.seconds > self.taken.step.seconds:
             return "slower"
+        if self.timed:
+            return "not in the trial"
         return "as fast, less simple" if is_exact(option.job.parallel) else "as fast, not exact"
 
 
@@ -194,7 +208,8 @@ def choose(
                 options.append(option(its))
             except SettingsError:
                 continue
-    return _take(options, free, "")
+    choice = _take(options, free, "")
+    return replace(choice, rival=_rival(choice.taken, options, free) if num_ranks > 1 else None)
 
 
 def choose_together(job: Job, workload: Workload, size_check: SizeCheck | None = None) -> StrategyChoice:
@@ -329,6 +344,22 @@ def sent_bytes(step: MeshStep) -> tuple[float, float]:
 def _open_cut(job: Job, asked: Job) -> Job:
     """If the job does not set how the model is cut, another schedule may cut it elsewhere."""
     return job.model_copy(update={"parallel": job.parallel.model_copy(update={"cut": asked.parallel.cut})})
+
+
+def _rival(taken: StrategyOption, options: Sequence[StrategyOption], free: float) -> StrategyOption | None:
+    """The best other option whose interval overlaps with that of `taken`.
+
+    Options on one mesh share their timings and most of their error. So another mesh comes first, if its forecast is
+    inside the interval of `taken`. Approximate strategies are left out: a few of their steps do not stand for all.
+    """
+    longest = taken.step.interval[1]
+    exact = [option for option in options if STRATEGY_FACTS[option.job.parallel.strategy].is_exact]
+    fitting = [option for option in exact if option is not taken and option.memory_bytes <= free]
+    if taken not in exact or not fitting:
+        return None
+    elsewhere = [option for option in fitting if option.degrees != taken.degrees and option.step.seconds <= longest]
+    best = _take(elsewhere or fitting, free, "").taken
+    return best if best.step.interval[0] <= longest else None
 
 
 def _take(options: Sequence[StrategyOption], free: float, reason: str) -> StrategyChoice:

@@ -11,6 +11,7 @@ from hpctrain.errors import HpctrainError, SettingsError
 from hpctrain.job.composition import check_composition
 from hpctrain.job.limits import STAGES
 from hpctrain.job.load import load_parallel
+from hpctrain.job.sections.parallel import OF_AUTO
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.parallel.plan import Plan, micro_batches_of
@@ -103,7 +104,7 @@ class Candidates:
     def _filled(self, filling: Mapping[str, Any]) -> Job:
         given = self.job.parallel.model_fields_set - {"strategy"}
         own = {key: value for key, value in filling.items() if key not in given}
-        return _with(self.job, {**own, "allow_approximate": False})
+        return _with(self.job, {**own, **{key: Parallel.model_fields[key].default for key in OF_AUTO}})
 
 
 def chosen_before(job: Job, settings: Mapping[str, Any]) -> Job | None:
@@ -115,7 +116,7 @@ def chosen_before(job: Job, settings: Mapping[str, Any]) -> Job | None:
         chosen = load_parallel({**settings})
     except SettingsError:  # settings of another version
         return None
-    asked = job.parallel.model_fields_set - {"strategy", "allow_approximate"}
+    asked = job.parallel.model_fields_set - {"strategy", *OF_AUTO}
     its = job.model_copy(update={"parallel": chosen})
     is_allowed = job.parallel.allow_approximate or is_exact(chosen)
     is_as_asked = all(getattr(chosen, key) == getattr(job.parallel, key) for key in asked)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -55,6 +56,12 @@ class Workload(Protocol):
 
     def optimizer_slots(self, engine: TimedEngine) -> float:
         """The state of its optimizer after a step, in multiples of its weights."""
+
+    def release_weights(self) -> Sequence[Callable[[], object]]:
+        """The last call: weak references to the parameters of a user's model, if this rank has created one.
+
+        Those that outlive the workload are kept by the user's code, and may be the ones that the job will train.
+        """
 
     def refusal(self, job: Job) -> str:
         """Why it cannot be trained with `job.parallel`, which fits the other settings; else empty.

@@ -94,6 +94,13 @@ class TaskLoader(Loader):
         """It is the loader of the training data. All ranks."""
         return self
 
+    def trial_batch(self) -> TaskBatch:
+        """The first samples, as many as this rank has of a full batch. No worker is started."""
+        own, global_size = self.full_batch()
+        place = BatchPlace(np.arange(own), global_size, 0, 0)
+        parts = [self._samples.batch(ids, global_size) for ids in self._parts_of(place)]
+        return TaskBatch(None, None, place.ids, global_size, 0, 0, samples=self._samples, parts=parts)
+
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         ahead, current = tee(places)  # workers read ahead
         requests = (SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch) for place in ahead)

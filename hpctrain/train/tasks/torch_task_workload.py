@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy, deepcopy
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
+from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.freed_memory import freeing_everything
 from hpctrain.collectives.group import Group
@@ -37,11 +39,11 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.stateful import generators_kept
+from hpctrain.run.stateful import generators_kept, stateful
 from hpctrain.tracing.torch_deferred_init import standing_in
 from hpctrain.tracing.torch_initial_state import allocate_initial_state
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.tracing.torch_snapshot import BufferSnapshot, unchanged
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
@@ -55,6 +57,7 @@ from hpctrain.train.tasks.torch_task_model import (
     try_out,
 )
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
+from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:
@@ -69,11 +72,11 @@ _COPIED = (random.Random, np.random.Generator, np.random.RandomState, torch.Gene
 @contextmanager
 def task_workload(task: Task, job: Job, samples: TaskSamples, group: Group) -> Iterator[TaskWorkload]:
     """Context after which the task, its model and the random generators are as before."""
-    with freeing_everything(), generators_kept(), ExitStack() as undo:
-        own: Any = task
-        if hasattr(own, "state_dict") and hasattr(own, "load_state_dict"):
-            undo.callback(own.load_state_dict, deepcopy(own.state_dict()))
-        workload = TaskWorkload(_trial_copy(task), job, samples, group, undo)
+    with freeing_everything(), generators_kept(), trial_task(task) as other, ExitStack() as undo:
+        if not isinstance(samples, TaskStream):
+            _ = samples.example  # which is kept for training
+            undo.enter_context(dataset_generators_kept(samples.reader.dataset))
+        workload = TaskWorkload(other, job, samples, group, undo)
         undo.callback(vars(workload).clear)  # frees the model, whoever still has the workload
         yield workload
 
@@ -84,6 +87,35 @@ def task_workload_alone(job: Job) -> AbstractContextManager[TaskWorkload]:
     check_methods(task, job)
     data = seeded(job.run.seed, partial(TaskData.of, task, seed=job.run.seed, rank=0, workers=0, prefetch=0))
     return task_workload(task, job, data.train, Group(Solo()))
+
+
+@contextmanager
+def trial_task(task: Task) -> Iterator[Task]:
+    """Context with a copy of the task. Afterwards its state and the buffers of its modules are as before."""
+    with ExitStack() as undo:
+        own: Any = task
+        if hasattr(own, "state_dict") and hasattr(own, "load_state_dict"):
+            undo.callback(own.load_state_dict, deepcopy(own.state_dict()))
+        for value in vars(task).values():
+            if isinstance(value, torch.nn.Module):
+                buffers = BufferSnapshot(value)
+                buffers.take()
+                undo.callback(buffers.put_back)
+        yield _trial_copy(task)
+
+
+@contextmanager
+def dataset_generators_kept(dataset: Any) -> Iterator[None]:
+    """Context after which the generators among the attributes of a data set, or of one that it wraps, are as before."""
+    with ExitStack() as undo:
+        for name, value in getattr(dataset, "__dict__", {}).items():
+            if isinstance(value, _COPIED):
+                generator = stateful(name, value)
+                undo.callback(generator.set, generator.get())
+        is_subset, is_joined = (isinstance(dataset, kind) for kind in (Subset, ConcatDataset))
+        for inner in [dataset.dataset] if is_subset else dataset.datasets if is_joined else ():
+            undo.enter_context(dataset_generators_kept(inner))
+        yield
 
 
 def _trial_copy(task: Task) -> Task:
@@ -155,6 +187,12 @@ class TaskWorkload:
         """Counts its tensors."""
         states = [[*optimizer.state.values()] for optimizer in engine.optimizer]
         return sum(tensor.numel() for tensor in tensors_in(states) if tensor.dim()) / max(engine.num_weights, 1)
+
+    def release_weights(self) -> Sequence[Callable[[], object]]:
+        """See `Workload`."""
+        module = self._model.module if "_model" in vars(self) else torch.nn.Module()
+        self._undo.close()
+        return [*map(weakref.ref, module.parameters())]
 
     def refusal(self, job: Job) -> str:
         """For `step()`, and for optimizers that need whole parameters."""

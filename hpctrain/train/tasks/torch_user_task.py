@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
 from hpctrain.collectives.group import Group
+from hpctrain.data.batch import Batch
 from hpctrain.data.order import num_batches
 from hpctrain.errors import DataError, ModelError
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.distribute import distribute_with
+from hpctrain.parallel.distribute import close, distribute_with
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
@@ -38,7 +39,7 @@ from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
 from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
-from hpctrain.train.tasks.torch_task_stream import task_loader
+from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -73,9 +74,26 @@ class UserTask:
         """See `JobTask`."""
         from hpctrain.train.tasks.torch_task_workload import task_workload
 
+        self._ranks.each(lambda: data.train.example)  # all fail together
         return task_workload(self._task, job, data.train, self._run.world)
 
-    def divide(self, job: Job, data: TaskData, mesh: Mesh, expected: MeshStep | None) -> TaskOnRank:
+    @contextmanager
+    def trial(self, job: Job, data: TaskData, mesh: Mesh, expected: MeshStep) -> Iterator[tuple[TaskOnRank, Batch]]:
+        """See `JobTask`. It has neither callbacks nor a scheduler."""
+        from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept, trial_task
+
+        if isinstance(data.train, TaskStream):
+            raise DataError("a trial would use up samples of the IterableDataset")
+        with trial_task(self._task) as task, dataset_generators_kept(data.train.reader.dataset):
+            other = copy(self)
+            other._task = task
+            part = other.divide(job, data, mesh, expected, is_trial=True)
+            yield part, self._ranks.each(cast(TaskLoader, part.train_loader).trial_batch)
+            close(part.engine.module)
+
+    def divide(
+        self, job: Job, data: TaskData, mesh: Mesh, expected: MeshStep | None, *, is_trial: bool = False
+    ) -> TaskOnRank:
         """Also loads the model, the optimizers and the callbacks, if the run is continued."""
         run, task, ranks = self._run, self._task, self._ranks
         prepare = partial(on_device, device=self._device, in_float64=job.training.dtype == "float64")
@@ -100,16 +118,17 @@ class UserTask:
             run.world,
             (job.parallel, job.training.model_copy(update={"accumulate": accumulate}), job.comm, run.seed),
             example_inputs=(inputs,) if is_tensor(inputs) else inputs,
-            warn=run.note,
+            warn=(lambda text: None) if is_trial else run.note,
         )
         if job.training.compile:
             ranks.each(lambda: compile_in_place([module]))
         plan = synchronizer.plan
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         total_steps = job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
-        scheduler = ranks.each(lambda: task.schedule(optimizer, total_steps))
-        callbacks = ranks.each(lambda: _callbacks_of(task, scheduler))
-        self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
+        scheduler = None if is_trial else ranks.each(lambda: task.schedule(optimizer, total_steps))
+        callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task, scheduler))
+        if not is_trial:
+            self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
 
         loader = partial(
             task_loader,

@@ -120,7 +120,9 @@ def test_auto_only_considers_what_the_task_can_do(group, folder, monkeypatch, ma
     def most_divided(*arguments):
         choice = choose(*arguments, thorough=True)
         seen.extend(option.job.parallel for option in choice.options)
-        return replace(choice, taken=max(choice.options, key=lambda option: (option.degrees[1], str(option))))
+        return replace(
+            choice, rival=None, taken=max(choice.options, key=lambda option: (option.degrees[1], str(option)))
+        )
 
     monkeypatch.setattr(choose_strategy, "choose", most_divided)
     fit(make(), folder, "parallel.strategy=auto")

@@ -117,7 +117,7 @@ def test_all_ranks_choose_the_same_strategy(
 
     def choose_stages(*args: Any, **_: Any) -> choose_strategy.StrategyChoice:
         choice = found(*args, thorough=True)
-        return replace(choice, taken=next(its for its in choice.options if its.degrees[1] == stages))
+        return replace(choice, rival=None, taken=next(its for its in choice.options if its.degrees[1] == stages))
 
     settings = ["training.dtype=float64", "training.max_steps=2", "model.kind=mlp", "model.hidden=[9, 8, 7]"]
     alone = replace(world, group=world.group.alone())

@@ -218,3 +218,19 @@ def test_settings_that_leave_nothing() -> None:
         chosen("parallel.experts=2", "model.kind=transformer", "model.experts=2", "data.source=stdlib")
     with pytest.raises(SettingsError, match=r"does not support parallel\.experts=2: use parallel\.strategy"):
         chosen("parallel.experts=2", "model.kind=transformer", "model.experts=2", "data.source=stdlib")
+
+
+def test_the_rival_is_on_another_mesh_if_that_may_be_faster() -> None:
+    choice = chosen(between=Link(1e-5, 1.4e-8), nodes=4)
+    assert choice.rival.degrees != choice.taken.degrees
+    assert choice.rival.step.interval[0] <= choice.taken.step.interval[1]
+    replicas = chosen("parallel.pipeline=1", "parallel.tensor=1", between=SLOW, nodes=4)
+    assert replicas.rival.job.parallel.shard != replicas.taken.job.parallel.shard
+
+
+def test_no_rival_if_a_trial_cannot_gain() -> None:
+    assert chosen().rival is None
+    assert chosen(between=SLOW, nodes=4, free=1).rival is None
+    assert chosen(between=Link(1e-4, 1e-5), nodes=2, ranks=2, costs=Given(most_stages=1)).rival is None  # far apart
+    only_replicas = Given(most_stages=1, can_be_shared_out=False)
+    assert chosen("parallel.allow_approximate=true", between=SLOW, nodes=4, costs=only_replicas).rival is None
