@@ -12,6 +12,7 @@ from statistics import median
 from typing import Any
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.errors import ModelError, SettingsError
 from hpctrain.launch.world import World, join
 
 AUTO = "auto"
@@ -31,7 +32,7 @@ def main() -> None:
     world = join(threads=1)
     keep_freed_memory()
     for job, settings in asked.jobs.items():
-        for run in _in_turns(world, settings, asked.ways, asked.repeats, asked.folder / "run"):
+        for run in _in_turns(world, settings, asked.ways, asked.repeats, asked.folder / job):
             if world.group.rank == 0:
                 with asked.out.open("a") as out:
                     out.write(json.dumps({"job": job, **asked.case, **run}) + "\n")
@@ -46,16 +47,25 @@ def _in_turns(
     if its median is at most 1 + 1 / n times the shortest, or if `auto` has taken it.
     """
     seconds: defaultdict[str, list[float]] = defaultdict(list)
-    taken = set()
+    taken: set[str] = set()
     for turn in range(1, repeats + 1):
-        for way in (*ways, AUTO) if turn <= TURNS_OF_AUTO else ways:
-            run = _train(world, [*job, *_settings(way)], run_dir)
+        pending = [*ways, AUTO] if turn <= TURNS_OF_AUTO else [*ways]
+        while pending:
+            way = pending.pop(0)
+            try:
+                run = _train(world, [*job, *_settings(way)], run_dir / way)
+            except (ModelError, SettingsError):  # the model cannot be divided like this
+                if way == AUTO or way in taken:
+                    raise
+                continue
             seconds[run["taken"]].append(run["seconds"])
-            taken |= {run["taken"]} if way == AUTO else set()
+            if way == AUTO and ways:
+                taken |= {run["taken"], run["forecast_took"]}
+                pending += {run["forecast_took"]} - {*ways, run["taken"]}
             yield {"turn": turn, "asked": way, **run}
         longest = (1 + 1 / turn) * min(map(median, seconds.values()))
-        ways = [way for way, its in seconds.items() if way in taken or median(its) <= longest]
-        if len(ways) == 1 and turn >= TURNS_OF_AUTO:
+        ways = [way for way, times in seconds.items() if ways and (way in taken or median(times) <= longest)]
+        if len(ways) <= 1 and turn >= TURNS_OF_AUTO:
             return
 
 
@@ -69,27 +79,28 @@ def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, An
     """What one run has taken and measured. All ranks."""
     from hpctrain.job.load import load_job
     from hpctrain.run_dir.continued_job import LoadedJob
+    from hpctrain.train.forecast.strategy_candidates import in_words
     from hpctrain.train.run import run_job, run_of
 
     job, found = load_job(None, [*settings, f"run.dir={run_dir}"]), {}
     trainer = run_job(run_of(job, world), LoadedJob(job))
     if world.group.rank == 0:
         summary = json.loads((run_dir / "summary.json").read_text())
-        found = {"taken": _name(trainer.parallel), "seconds": summary["step_seconds"]["median"]}
+        found = {"taken": _name(in_words(trainer.parallel)), "seconds": summary["step_seconds"]["median"]}
         found["forecast"] = summary["forecast"]
+        if job.parallel.strategy == AUTO:
+            trial = {_name(words): seconds for words, seconds in trainer.trial_steps.items()}
+            first = next(iter(trial), found["taken"])
+            found |= {"crowding": trainer.expected.crowding, "trial": trial, "forecast_took": first}
         shutil.rmtree(run_dir)
     return world.group.comm.gather_objects(found)[0]
 
 
-def _name(parallel: Any) -> str:
+def _name(words: str) -> str:
     """What a run has done, in the words of `choice.WAYS`."""
-    defaults = type(parallel)()
-    keys = [
-        key
-        for key in ("shard", "pipeline", "schedule", "domain", "tensor")
-        if getattr(parallel, key) != getattr(defaults, key)
-    ]
-    return " ".join(f"{key}={getattr(parallel, key)}" for key in keys) or str(parallel.strategy)
+    strategy, *settings = words.split()
+    keys = ("shard=", "pipeline=", "schedule=", "domain=", "tensor=")
+    return " ".join(setting for key in keys for setting in settings if setting.startswith(key)) or strategy
 
 
 if __name__ == "__main__":

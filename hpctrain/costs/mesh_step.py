@@ -12,6 +12,7 @@ from operator import add
 
 import numpy as np
 
+from hpctrain.costs.calibration import CALIBRATION
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.mesh_on_nodes import MeshOnNodes
 from hpctrain.costs.message_schedules import Step, borders, hierarchical, naive, pairwise, ring
@@ -32,12 +33,6 @@ From one case, a GPT on four hosts with 1 Gbit/s that shared two cores (`benchma
 
 _MODEL_ERROR = 0.025
 """Relative error of a forecast that can differ between meshes, even if all inputs are exact. Assumed."""
-_LEFT_OUT = 0.975, 1.22
-"""Factor for the ends of intervals of expected times, because ranks also wait for each other, and share caches.
-
-Chosen such that 52 of 56 steps of an MLP and a GPT were inside: on 2 and 4 ranks of 2 cores, on one node and on hosts
-with 1 Gbit/s (`benchmarks/choice/`).
-"""
 
 Bounds = tuple[float, float]
 """From the shortest to the longest time, in seconds."""
@@ -168,7 +163,7 @@ class MeshStep:
         )
 
     @property
-    def _crowding(self) -> float:
+    def crowding(self) -> float:
         """The factor by which all ranks of a node are slower at the same time than one alone."""
         return max(1.0, self.ranks_per_node / self.ranks_at_once)
 
@@ -216,14 +211,14 @@ class MeshStep:
         """
         whole = [sum(its.update for its in self.blocks(stage)) for stage in range(self.num_stages)]
         if self.strategy.shard != "none":
-            return self._crowding * max(seconds / self._num_shards(stage) for stage, seconds in enumerate(whole))
+            return self.crowding * max(seconds / self._num_shards(stage) for stage, seconds in enumerate(whole))
         parts = self._on_nodes.sharing if self.shares_memory else [1] * self.num_stages
-        return self._crowding * max(its / number for its, number in zip(whole, parts, strict=True))
+        return self.crowding * max(its / number for its, number in zip(whole, parts, strict=True))
 
     @property
     def overhead_seconds(self) -> float:
         """Seconds of hooks, metrics and votes on each rank."""
-        return self._crowding * self.overhead
+        return self.crowding * self.overhead
 
     @property
     def seconds(self) -> float:
@@ -253,8 +248,8 @@ class MeshStep:
 
     @property
     def interval(self) -> Bounds:
-        """The interval in which a measured step is expected: it includes both intervals and neglected effects."""
-        return _LEFT_OUT[0] * self.intervals[0][0], _LEFT_OUT[1] * self.intervals[1][1]
+        """The interval in which the median step of a run is expected, in 9 of 10 runs."""
+        return CALIBRATION.interval(self.seconds, self.crowding)
 
     def may_take_as_long_as(self, other: MeshStep) -> bool:
         """Whether the difference is within the uncertainty of the timings. Both steps use the same links."""
@@ -345,8 +340,8 @@ class MeshStep:
         if self.strategy.overlaps and self.num_stages == 1:
             last = self.timeline.stages[0][-1]
             exchanging = sum(self._exchanging(its.exchanges[1]) for its in self.costs)
-            hidden = min(seconds, HIDDEN_SHARE * self._crowding * (last.end - last.begin - exchanging))
-            busy = self._crowding * self.links.between.processor_share if self.links.between else 0.0
+            hidden = min(seconds, HIDDEN_SHARE * self.crowding * (last.end - last.begin - exchanging))
+            busy = self.crowding * self.links.between.processor_share if self.links.between else 0.0
             seconds -= hidden * max(0.0, 1 - busy)
         return seconds + max(
             self._seconds(self._traffic_of_experts(ranks), ranks.ranks_per_node)

@@ -1,0 +1,34 @@
+"""Prints the constants of `hpctrain/costs/calibration.py`, from the kept runs of `choice --calibrate`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import log
+from pathlib import Path
+from statistics import pvariance
+from typing import Any
+
+from benchmarks.harness.result_files import read_measurements
+from hpctrain.costs.calibration import Calibration
+
+DATA = Path(__file__).with_name("result-calibration.jsonl")
+ONE_IN = 20  # runs may be beyond each end of the interval
+
+
+def calibrate(runs: Sequence[Mapping[str, Any]]) -> Calibration:
+    """The fixed time with which the ratios of step to forecast differ least, and their conformal quantiles.
+
+    A further run of the same kind is below the k-th smallest of n ratios with probability k / (n + 1).
+    """
+    if not (beyond := (len(runs) + 1) // ONE_IN):
+        raise SystemExit(f"a calibration needs {ONE_IN - 1} runs, and there are {len(runs)}")
+
+    def ratios(fixed: float) -> list[float]:
+        return sorted(run["seconds"] / (run["forecast"]["step_seconds"] + run["crowding"] * fixed) for run in runs)
+
+    fixed = min((tenths / 1e4 for tenths in range(101)), key=lambda seconds: pvariance(map(log, ratios(seconds))))
+    return Calibration(fixed, round(ratios(fixed)[beyond - 1], 2), round(ratios(fixed)[-beyond], 2))
+
+
+if __name__ == "__main__":
+    print(calibrate(read_measurements(DATA)))
