@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 from support.runs_on_ranks import on_ranks  # noqa: F401
+from support.scripted_trial import ScriptedTrial
 from support.tiny_pretrained import save_model, texts, write_jsonl
 
 import hpctrain
@@ -249,3 +250,15 @@ def test_causal_lm_and_its_export(train, steps, group, folder, monkeypatch, kind
     torch.testing.assert_close(*exported)
     # In each forward pass, transformers looks on the host whether sequences are packed.
     check_budget(steps[0], of_model=sum("masking_utils.py" in wait for wait in steps[0].waits))
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.most_ranks(2)
+@pytest.mark.parametrize("rival", ["pipeline", "shard=parameters"])
+def test_auto_makes_its_trial_on_the_gpu(train, monkeypatch, rival):
+    monkeypatch.setattr(node_model, "_LONG_GPU_BYTES", 2**16)
+    ScriptedTrial(monkeypatch, rival)
+    trainer, _ = train("gpu", "parallel.strategy=auto parallel.trial_seconds=10000 digits_mlp.toml", None)
+    assert [*trainer.trial_steps.values()] == [200, 100]
+    assert (trainer.parallel.pipeline, trainer.parallel.shard) != (1, "none")

@@ -5,57 +5,20 @@ from __future__ import annotations
 import json
 import random
 import weakref
-from contextlib import contextmanager
-from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
+from support.scripted_trial import ScriptedTrial
 from support.trainers import trainer_of
 from torch import nn
 
 import hpctrain
 from hpctrain.job.load import load_job
-from hpctrain.train import auto_strategy
-from hpctrain.train.forecast import block_costs, choose_strategy, node_model
-from hpctrain.train.forecast.strategy_trial import StrategyTrial
 
 pytestmark = pytest.mark.mpi(min_size=2)
 AUTO = ("parallel.strategy=auto", "parallel.trial_seconds=10000")
 MLP = ("model.kind=mlp", "model.hidden=[12,12,12]", "model.dropout=0.1", "training.max_steps=2")
-
-
-class Scripted:
-    """Forecasts prefer plain replicas to `rival`. Steps take `seconds` on the last rank, and 1 on the others."""
-
-    def __init__(self, monkeypatch, rival, seconds=(200, 100), **changes):
-        self.now, self.turns, self.num_steps = 0.0, [], 0
-        choose = choose_strategy.choose
-
-        def with_rival(*arguments):
-            choice = choose(*arguments, thorough=True)
-            by_name = {str(option): option for option in choice.options}
-            other = by_name[min((name for name in by_name if rival in name), key=len)]
-            return replace(choice, taken=by_name["all_reduce"], rival=other)
-
-        def trial(world, open_step, *arguments):
-            @contextmanager
-            def opened(option):
-                self.turns.append(index := int(rival in str(option)))
-                with open_step(option) as step:
-                    yield lambda: self._advance(step, seconds[index] if world.rank == world.size - 1 else 1)
-
-            return replace(StrategyTrial(world, opened, *arguments, clock=lambda: self.now), **changes)
-
-        monkeypatch.setattr(choose_strategy, "choose", with_rival)
-        monkeypatch.setattr(auto_strategy, "StrategyTrial", trial)
-        monkeypatch.setattr(block_costs, "_MOST_PASSES", 3)
-        monkeypatch.setattr(node_model, "_PRODUCTS", 1)
-        monkeypatch.setattr(node_model, "_MOST_TIMES", 4)
-
-    def _advance(self, step, seconds):
-        assert step().is_finite
-        self.now, self.num_steps = self.now + seconds, self.num_steps + 1
 
 
 def built(world, folder, *settings):
@@ -76,7 +39,7 @@ def built(world, folder, *settings):
 )
 @pytest.mark.many_cases
 def test_all_ranks_follow_the_slowest(world, folder, monkeypatch, seconds, changes, shard, turns, num_steps, words):
-    script = Scripted(monkeypatch, "shard=optimizer", seconds, **changes)
+    script = ScriptedTrial(monkeypatch, "shard=optimizer", seconds, **changes)
     trainer = built(world, folder, *AUTO, "parallel.pipeline=1", "parallel.tensor=1")
     assert (trainer.parallel.shard, script.turns, script.num_steps) == (shard, turns, num_steps)
     assert words in "".join(trainer.notes)
@@ -84,7 +47,9 @@ def test_all_ranks_follow_the_slowest(world, folder, monkeypatch, seconds, chang
 
 @pytest.mark.most_ranks(2)
 def test_a_stop_request_ends_it_and_a_setting_prevents_it(world, folder, monkeypatch):
-    script = Scripted(monkeypatch, "shard=optimizer", is_stopped=lambda: world.group.rank == 1 and script.num_steps > 1)
+    script = ScriptedTrial(
+        monkeypatch, "shard=optimizer", is_stopped=lambda: world.group.rank == 1 and script.num_steps > 1
+    )
     replicas = (*AUTO, "parallel.pipeline=1", "parallel.tensor=1")
     assert "the run was asked to stop" in "".join(built(world, folder, *replicas).notes)
     assert "trial" not in "".join(built(world, folder, *replicas, "parallel.trial_seconds=0").notes)
@@ -111,7 +76,7 @@ def net():
     ],
 )
 def test_a_job_has_the_same_bits_after_a_trial(world, folder, monkeypatch, rival, settings):
-    script = Scripted(monkeypatch, rival, (100, 200))
+    script = ScriptedTrial(monkeypatch, rival, (100, 200))
     tried, plain = built(world, folder / "a", *AUTO, *settings.split()), built(world, folder / "b", *settings.split())
     assert (tried.fit(), plain.fit(), script.num_steps) == ("completed", "completed", 10)
     assert (tried.weights_sha256, tried.final) == (plain.weights_sha256, plain.final)
@@ -159,7 +124,7 @@ def fit(folder, *settings, kind=Drawing):
 @pytest.mark.most_ranks(3)
 @pytest.mark.parametrize("rival", ["pipeline", "shard=parameters"])
 def test_a_task_does_not_notice_a_trial(folder, monkeypatch, rival):
-    script, models = Scripted(monkeypatch, rival, (100, 200)), weakref.WeakSet()
+    script, models = ScriptedTrial(monkeypatch, rival, (100, 200)), weakref.WeakSet()
 
     class Counting(Drawing):
         def model(self):
@@ -174,7 +139,7 @@ def test_a_task_does_not_notice_a_trial(folder, monkeypatch, rival):
 @pytest.mark.slow
 @pytest.mark.most_ranks(2)
 def test_a_continued_run_keeps_the_winner(folder, monkeypatch):
-    script = Scripted(monkeypatch, "shard=optimizer")
+    script = ScriptedTrial(monkeypatch, "shard=optimizer")
     assert fit(folder, *AUTO)[0]["trial_step_seconds"] == {"all_reduce": 200, "all_reduce shard=optimizer": 100}
     assert fit(folder, "training.epochs=2")[0]["steps"] == 4
     assert (json.loads((folder / "job.json").read_text())["parallel"]["shard"], script.num_steps) == ("optimizer", 10)
@@ -183,7 +148,7 @@ def test_a_continued_run_keeps_the_winner(folder, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.most_ranks(2)
 def test_a_model_that_the_user_keeps_gets_no_trial(folder, monkeypatch):
-    script, body = Scripted(monkeypatch, "shard=optimizer"), net()
+    script, body = ScriptedTrial(monkeypatch, "shard=optimizer"), net()
 
     class Keeping(Drawing):
         def model(self):
