@@ -72,7 +72,8 @@ def _in_turns(
 def _settings(way: str) -> list[str]:
     """The inverse of `_name`."""
     settings = [f"parallel.{its}" if "=" in its else f"parallel.strategy={its}" for its in way.split()]
-    return [*settings, "parallel.order=[tensor]"] if "tensor" in way else settings  # also between nodes
+    order = "parallel.order=[tensor,domain,experts,data,pipeline]"  # that of `auto`; it allows tensor between nodes
+    return [*settings, order] if "tensor" in way else settings
 
 
 def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:

@@ -135,8 +135,7 @@ class Plan:
         Raises SettingsError or MeshError if this number of ranks does not fit `settings`, and if ranks that compute
         layers together would be on several nodes, although `settings.order` does not mention them.
         """
-        order = [*(axis for axis in AXES if axis not in settings.order), *settings.order]
-        mesh = Mesh.fit(world_size, settings.degrees, order)
+        mesh = Mesh.fit(world_size, settings.degrees, settings.full_order)
         stages = mesh.axes["pipeline"]
         if 0 < settings.micro_batches < stages:
             raise SettingsError(

@@ -55,7 +55,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
     # The strategy, if it is left to a forecast.
     expected, timed = None, dict[str, float]()
     if job.parallel.strategy == "auto":
-        from hpctrain.train.auto_strategy import choose_strategy
+        from hpctrain.train.forecast.auto_strategy import choose_strategy
 
         choice = choose_strategy(job, run, task, data, mesh)
         job, expected, timed, notes = choice.taken.job, choice.taken.step, {**choice.timed}, [str(choice)]

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from dataclasses import replace
 
-from hpctrain.train import auto_strategy
-from hpctrain.train.forecast import block_costs, choose_strategy, node_model
+from hpctrain.train.forecast import auto_strategy, block_costs, choose_strategy, node_model
 from hpctrain.train.forecast.strategy_trial import StrategyTrial
 
 

@@ -233,6 +233,11 @@ class Parallel(Section):
         return shard_group_size(self.shard_group, num_holders, per_node)
 
     @property
+    def full_order(self) -> list[Axis]:
+        """`order` with the missing axes."""
+        return [*(axis for axis in AXES if axis not in self.order), *self.order]
+
+    @property
     def degrees(self) -> dict[str, int]:
         """The requested number of ranks on each axis, in the usual order; 0: all remaining ranks."""
         return {axis: getattr(self, axis) for axis in ("data", "pipeline", "experts", "domain", "tensor")}

@@ -189,6 +189,8 @@ def _differences(plan: StudyPlan, planned: PlannedRun, record: JobRecord) -> Ite
     tables = job.model_dump()
     if job.parallel.strategy == "auto":
         given = job.parallel.model_fields_set - {*OF_AUTO}
+        if record.settings.get("parallel.order") == job.parallel.full_order:
+            given.discard("order")
         tables["parallel"] = {key: value for key, value in job.parallel if key in given and value != "auto"}
     now = {f"{section}.{key}": value for section, table in tables.items() for key, value in table.items()}
     for name, then in record.settings.items():

@@ -11,7 +11,7 @@ from hpctrain.errors import HpctrainError, SettingsError
 from hpctrain.job.composition import check_composition
 from hpctrain.job.limits import STAGES
 from hpctrain.job.load import load_parallel
-from hpctrain.job.sections.parallel import OF_AUTO
+from hpctrain.job.sections.parallel import AXES, OF_AUTO
 from hpctrain.job.settings import Job, Parallel
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.parallel.plan import Plan, micro_batches_of
@@ -104,6 +104,8 @@ class Candidates:
     def _filled(self, filling: Mapping[str, Any]) -> Job:
         given = self.job.parallel.model_fields_set - {"strategy"}
         own = {key: value for key, value in filling.items() if key not in given}
+        if own.get("tensor", self.job.parallel.tensor) != 1 and self.num_ranks > self.ranks_per_node:
+            own["order"] = self.job.parallel.full_order  # only then may ranks of several nodes divide layers
         return _with(self.job, {**own, **{key: Parallel.model_fields[key].default for key in OF_AUTO}})
 
 
@@ -119,7 +121,8 @@ def chosen_before(job: Job, settings: Mapping[str, Any]) -> Job | None:
     asked = job.parallel.model_fields_set - {"strategy", *OF_AUTO}
     its = job.model_copy(update={"parallel": chosen})
     is_allowed = job.parallel.allow_approximate or is_exact(chosen)
-    is_as_asked = all(getattr(chosen, key) == getattr(job.parallel, key) for key in asked)
+    is_as_asked = all(getattr(chosen, key) == getattr(job.parallel, key) for key in asked - {"order"})
+    is_as_asked &= "order" not in asked or chosen.full_order == job.parallel.full_order
     return its if is_allowed and is_as_asked and not _refuses(its, []) else None
 
 
@@ -128,6 +131,7 @@ def in_words(parallel: Parallel) -> str:
     fields = Parallel.model_fields
     given = (f"{key}={str(getattr(parallel, key)).replace(' ', '')}" for key in fields if key != "strategy")
     defaults = {f"{key}={str(field.get_default()).replace(' ', '')}" for key, field in fields.items()}
+    defaults.add(f"order={[*AXES]}".replace(" ", ""))
     return " ".join([parallel.strategy, *(its for its in given if its not in defaults)])
 
 

@@ -12,9 +12,11 @@ from hpctrain.costs.links import Link
 from hpctrain.errors import MeshError, ModelError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import Sum
+from hpctrain.parallel.plan import Plan
 from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.forecast.choose_strategy import StrategyChoice, choose, sent_bytes
 from hpctrain.train.forecast.node_model import NodeModel
+from hpctrain.train.forecast.strategy_candidates import chosen_before
 
 MB = 1e6
 FAST, SLOW = Link(1e-6, 1e-10), Link(1e-4, 8e-8)  # 10 GB/s and 100 Mbit/s
@@ -226,6 +228,16 @@ def test_the_rival_is_on_another_mesh_if_that_may_be_faster() -> None:
     assert choice.rival.step.interval[0] <= choice.taken.step.interval[1]
     replicas = chosen("parallel.pipeline=1", "parallel.tensor=1", between=SLOW, nodes=4)
     assert replicas.rival.job.parallel.shard != replicas.taken.job.parallel.shard
+
+
+@pytest.mark.parametrize("settings", [(), ("parallel.order=[data]",), ("parallel.tensor=2",)])
+def test_every_option_can_start_and_continue_on_its_nodes(settings: tuple[str, ...]) -> None:
+    options = chosen(*settings, between=SLOW, nodes=4).options
+    asked = load_job(None, ["parallel.strategy=auto", *settings])
+    assert any(option.degrees[-1] > 1 for option in options)
+    for option in options:
+        assert Plan.fit(option.job.parallel, 4, [0, 1, 2, 3]) == option.step.mesh
+        assert chosen_before(asked, option.job.parallel.model_dump(mode="json"))
 
 
 def test_no_rival_if_a_trial_cannot_gain() -> None:
