@@ -66,7 +66,8 @@ class EnergyMeter:
         self._last: dict[EnergyCounter, float] = {}
         self._joules = self._time = 0.0
         self._lock, self._closed = threading.Lock(), threading.Event()
-        threading.Thread(target=self._poll, name="hpctrain-energy", daemon=True).start()
+        self._thread = threading.Thread(target=self._poll, name="hpctrain-energy", daemon=True)
+        self._thread.start()
 
     def _poll(self) -> None:
         while isfinite(self.joules()) and not self._closed.wait(_POLL_SECONDS):
@@ -95,3 +96,4 @@ class EnergyMeter:
     def close(self) -> None:
         """End the thread."""
         self._closed.set()
+        self._thread.join(1.0)  # the driver of a failed GPU may never answer

@@ -144,7 +144,7 @@ def test_the_browser_paints_it(browser: str, report: Path, tmp_path: Path) -> No
     image = pytest.importorskip("PIL.Image")
     page = shutil.copy(report / "report.html", tmp_path / "page.html")
     browse(
-        browser, page, f"--screenshot={tmp_path / 'page.png'}", f"--window-size={WIDTHS[1]},3000", "--hide-scrollbars"
+        browser, page, f"--screenshot={tmp_path / 'page.png'}", f"--window-size={WIDTHS[1]},6000", "--hide-scrollbars"
     )
     with image.open(tmp_path / "page.png") as picture:
         assert picture.width == WIDTHS[1]

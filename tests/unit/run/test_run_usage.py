@@ -143,3 +143,11 @@ def test_a_built_in_model_has_three_times_the_flops_of_its_forward_pass(kind: st
     model = blocks.build({0: range(len(blocks.names))}).model
     x = torch.ones(1, *shape, dtype=torch.int64 if kind == "transformer" else torch.float32)
     assert blocks.flops_per_sample == 3 * by_torch(lambda: model(x))
+
+
+@pytest.mark.slow
+def test_compiled_code_and_fused_layers_give_no_number() -> None:
+    x, compiled = torch.ones(2, 3, 5), torch.compile(nn.Linear(5, 5), backend="eager")
+    compiled(x)
+    assert isnan(counted(lambda: compiled(x)))
+    assert isnan(counted(lambda: nn.LSTM(5, 5)(x)))
