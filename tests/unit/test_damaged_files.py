@@ -85,6 +85,7 @@ def flight(size: int = 2, clock: float = 0.0) -> bytes:
         ("csv", b"a,b\n1,2\n" + b"9" * 100_000 + b"x,3\n", "is not a number"),  # in linear time
         ("job_record", b'{"model": {"pretrained": 1}}', r"job\.json is damaged.*model\.pretrained"),
         ("job_record", b'{"model": {"kind": 1, "pretrained": "' + b"x" * 300 + b'"}}', r"damaged.*model\.kind"),
+        ("tuning", b'{"format": "1"}', "of format '1'"),
         ("tuning", b"[" * 100_000, "not JSON"),
         ("ledger", b"[" * 100_000, "is damaged"),
         ("preparation", b"PK\3\4", r"preparation\.npz cannot be read"),
@@ -124,7 +125,7 @@ def test_a_rank_may_be_in_a_group_with_a_damaged_name(label: str) -> None:
 
 @pytest.mark.parametrize("times", [{}, {"native": [None, 1]}, {"native": [0, 1]}])
 def test_a_table_without_times_keeps_its_thresholds_in_another_shape(tmp_path: Path, times: dict[str, Any]) -> None:
-    _, content = changed("tuning", 0, ("tables", 0), {"microseconds": times}, tmp_path)
+    _, content = changed("tuning", 0, ("tables", 0), {"microseconds": times, "num_nodes": 1.0}, tmp_path)
     (tmp_path / "edited.json").write_text(content.decode(), encoding="utf-8-sig")
     (table,) = tuning_file.read(tmp_path / "edited.json", ["native", "node_shared"])
     assert table.for_shape(Shape(1, 3, False)).thresholds == table.thresholds

@@ -66,7 +66,7 @@ def _tables(path: Path) -> tuple[TuningTable, ...]:
         raise SettingsError(f"{path} is not a tuning file, because it is not JSON ({error}); {_AGAIN}") from error
     found = content.get("format") if isinstance(content, dict) else None
     if found != FORMAT:
-        what = "is not a tuning file" if found is None else f"is a tuning file of format {found}"
+        what = "is not a tuning file" if found is None else f"is a tuning file of format {found!r}"
         raise SettingsError(f"{path} {what}; this version of hpctrain reads format {FORMAT}; {_AGAIN}")
     try:
         return tuple(_table(entry) for entry in content["tables"])
@@ -129,7 +129,7 @@ def _table(entry: dict[str, Any]) -> TuningTable:
     _check_numbers("bytes", sizes)
     _check_numbers("microseconds", [time for row in entry["microseconds"].values() for time in row if time is not None])
     for key in ("num_nodes", "ranks_per_node"):
-        if type(entry[key]) is not int or not 1 <= entry[key] <= _MOST_RANKS:
+        if type(entry[key]) not in (int, float) or not 1 <= entry[key] <= _MOST_RANKS or entry[key] % 1:
             raise ValueError(f'"{key}" is {entry[key]!r:.40}, but must be a whole number from 1 to {_MOST_RANKS:,}')
     names = tuple(line["use"] for line in entry["all_reduce"])
     if not all(isinstance(text, str) for text in (entry["library"], entry.get("processor", ""), *names)):
@@ -143,7 +143,7 @@ def _table(entry: dict[str, Any]) -> TuningTable:
     _check_numbers("up_to_bytes", bounds[:-1])
     return TuningTable(
         library=entry["library"],
-        shape=Shape(entry["num_nodes"], entry["ranks_per_node"], bool(entry["crowded"])),
+        shape=Shape(int(entry["num_nodes"]), int(entry["ranks_per_node"]), bool(entry["crowded"])),
         measured=entry["measured"],
         links=Links(**{level: _link(link) for level, link in entry["links"].items()}),
         sizes=sizes,
