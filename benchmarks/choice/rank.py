@@ -53,7 +53,7 @@ def _in_turns(
         while pending:
             way = pending.pop(0)
             try:
-                run = _train(world, [*job, *_settings(way)], run_dir / way)
+                run = _train(world, [*job, *_settings(way)], run_dir / f"{turn} {way}")
             except (ModelError, SettingsError):  # the model cannot be divided like this
                 if way == AUTO or way in taken:
                     raise
@@ -93,7 +93,7 @@ def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, An
             trial = {_name(words): seconds for words, seconds in trainer.trial_steps.items()}
             first = next(iter(trial), found["taken"])
             found |= {"crowding": trainer.expected.crowding, "trial": trial, "forecast_took": first}
-        shutil.rmtree(run_dir)
+        shutil.rmtree(run_dir, ignore_errors=True)  # other nodes may still write their flight records
     return world.group.comm.gather_objects(found)[0]
 
 
