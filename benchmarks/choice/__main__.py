@@ -91,9 +91,8 @@ def main() -> None:
                 continue
             _launch(asked, link, ranks, files.data)
             runs = read_measurements(files.data)
-            table, verdict = _table(runs), _verdict(runs)
-            if asked.calibrate:
-                table, verdict = [row[:-3] for row in table], "The intervals are those from before this calibration."
+            table = [row[:-3] if asked.calibrate else row for row in _table(runs)]
+            verdict = "The intervals are those from before this calibration." if asked.calibrate else _verdict(runs)
             explanation = f"{(__doc__ or '').strip()}\n\n{verdict}"
             files.page.write_text(page("choice", explanation, {"Choices": table}, read_environment(files.data)))
             print(f"{aligned(table)}\n\n{verdict}\n", flush=True)
