@@ -12,7 +12,7 @@ from benchmarks.harness.result_files import read_measurements
 from hpctrain.costs.calibration import Calibration
 
 DATA = Path(__file__).with_name("result-calibration.jsonl")
-ONE_IN = 20  # runs may be beyond each end of the interval
+ONE_IN = 10  # runs may be outside the interval
 
 
 def calibrate(runs: Sequence[Mapping[str, Any]]) -> Calibration:
@@ -20,14 +20,15 @@ def calibrate(runs: Sequence[Mapping[str, Any]]) -> Calibration:
 
     A further run of the same kind is below the k-th smallest of n ratios with probability k / (n + 1).
     """
-    if not (beyond := (len(runs) + 1) // ONE_IN):
-        raise SystemExit(f"a calibration needs {ONE_IN - 1} runs, and there are {len(runs)}")
+    outside = (len(runs) + 1) // ONE_IN
+    if not (above := outside // 2):
+        raise SystemExit(f"a calibration needs {2 * ONE_IN - 1} runs, and there are {len(runs)}")
 
     def ratios(fixed: float) -> list[float]:
         return sorted(run["seconds"] / (run["forecast"]["step_seconds"] + run["crowding"] * fixed) for run in runs)
 
     fixed = min((tenths / 1e4 for tenths in range(101)), key=lambda seconds: pvariance(map(log, ratios(seconds))))
-    return Calibration(fixed, round(ratios(fixed)[beyond - 1], 2), round(ratios(fixed)[-beyond], 2))
+    return Calibration(fixed, round(ratios(fixed)[outside - above - 1], 2), round(ratios(fixed)[-above], 2))
 
 
 if __name__ == "__main__":

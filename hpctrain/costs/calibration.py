@@ -24,5 +24,5 @@ class Calibration:
         return min(seconds, self.low * whole), max(seconds, self.high * whole)
 
 
-CALIBRATION = Calibration(fixed_seconds=0.003, low=0.55, high=1.37)
+CALIBRATION = Calibration(fixed_seconds=0.0019, low=0.7, high=1.59)
 """Printed by `python -m benchmarks.choice.calibration`; a test compares it with the kept runs."""

@@ -2,9 +2,10 @@
 
 import pytest
 
-from benchmarks.choice.__main__ import _off
-from benchmarks.choice.calibration import calibrate
-from hpctrain.costs.calibration import Calibration
+from benchmarks.choice.__main__ import GRADING_JOBS, _off
+from benchmarks.choice.calibration import DATA, calibrate
+from benchmarks.harness.result_files import read_measurements
+from hpctrain.costs.calibration import CALIBRATION, Calibration
 
 
 def runs(taken, seconds, asked=None, first_turn=1):
@@ -30,6 +31,12 @@ def test_a_drift_does_not_hide_a_bad_choice():
 def test_a_choice_that_came_after_another_way_had_dropped_out():
     found = runs("all_reduce", [1.0] * 3) + runs("tensor=2", [5.0]) + runs("domain=2", [1.5] * 2, "auto", first_turn=2)
     assert _off(found, "domain=2")[:2] == (0.5, "all_reduce")
+
+
+def test_the_intervals_come_from_kept_runs_of_other_jobs_than_those_that_grade():
+    kept = read_measurements(DATA)
+    assert calibrate(kept) == CALIBRATION
+    assert GRADING_JOBS.keys().isdisjoint(run["job"] for run in kept)
 
 
 def test_a_calibration_finds_the_fixed_time_and_leaves_out_the_extremes():
