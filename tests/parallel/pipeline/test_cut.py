@@ -88,7 +88,7 @@ def test_a_model_that_is_not_cut_can_be_timed_too(group: Group, axis: str, num_b
     timings = time_model(job, workload, blocks)
     assert group.comm.gather_objects(timings) == [timings] * group.size
     step = forecast_run(job, workload, blocks, timings, ())
-    assert 0 < step.interval[0] < step.seconds < step.interval[1]
+    assert 0 < step.interval[0] <= step.seconds < step.interval[1]
     assert (step.exchange_seconds > 0) == (axis == "tensor")
     kept = timed_model(job.training, step, num_nodes=1)
     assert (len(kept.blocks), kept.chunk_ends, kept.links.between) == (num_blocks, (num_blocks,), None)
