@@ -46,7 +46,7 @@ from benchmarks.harness.result_files import (
 from benchmarks.strategies.contenders import ALONE, CONTENDERS
 from benchmarks.strategies.launch import ONE_NODE, SLOW_RANK, Workload, train
 from benchmarks.strategies.plot import draw
-from benchmarks.strategies.report import cells, rates_table, sections
+from benchmarks.strategies.report import cells, fill_in, rates_table, sections
 from benchmarks.strategies.runs import Entry, Run, best_factors, read_runs
 
 GPT = ["model.layers=2", "model.width=192", "optimizer.lr=0.0015", "schedule.name=constant", "schedule.warmup_steps=10"]
@@ -116,6 +116,7 @@ def _arguments() -> argparse.Namespace:
         default=[],
         help="compare these factors of the learning rate, from which later runs take the best",
     )
+    made.add_argument("--page", type=Path, help="page of the documentation to put the table of the first case into")
     return made.parse_args()
 
 
@@ -185,6 +186,8 @@ def _publish(files: ResultFiles, asked: argparse.Namespace) -> None:
             print(f"{cell.workload}, {cell.place}", aligned(cell.table()), *cell.conclusions(), sep="\n", end="\n\n")
         picture = f"![loss against time]({files.plot.name})"
         text = page("strategies", f"{explanation}\n\n{picture}\n\n{sections(found)}", {}, environment)
+        if asked.page:
+            fill_in(asked.page, found[0].table())
     files.page.write_text(text, encoding="utf-8")
 
 

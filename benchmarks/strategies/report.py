@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import exp, isfinite, log, sqrt
+from pathlib import Path
 from statistics import mean, median, stdev
 
 from benchmarks.harness.page import Table, digits, markdown
@@ -15,6 +16,7 @@ from benchmarks.strategies.runs import Run, by_factor, outcome
 DDP = "DDP"
 # Student's t for 95% by degrees of freedom, from 1.
 STUDENT = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
+BEGIN, END = "<!-- figures of benchmarks/strategies/ -->", "<!-- end of the figures -->"
 HEADER = (
     "strategy",
     "exact?",
@@ -184,3 +186,12 @@ def rates_table(runs: Sequence[Run], workloads: Mapping[str, Workload]) -> Table
         for row, its in by_factor(runs).items()
     ]
     return [["workload", "place", "strategy", *(f"rate x {factor:g}" for factor in factors)], *rows]
+
+
+def fill_in(page: Path, table: Table) -> None:
+    """Put a table between the two marks of a page of the documentation."""
+    before, _, rest = page.read_text(encoding="utf-8").partition(BEGIN)
+    _, found, after = rest.partition(END)
+    if not found:
+        raise SystemExit(f"{page} has no place for figures, between {BEGIN} and {END}")
+    page.write_text(f"{before}{BEGIN}\n\n{markdown(table)}\n\n{END}{after}", encoding="utf-8")

@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.strategies.__main__ import CASES, OTHERS
 from benchmarks.strategies.launch import ONE_NODE
-from benchmarks.strategies.report import Cell, Ratio
+from benchmarks.strategies.report import BEGIN, END, Cell, Ratio, fill_in
 from benchmarks.strategies.runs import Run, best_factors
 from hpctrain.job.settings import Parallel
 
@@ -59,6 +59,13 @@ def test_who_does_not_reach_the_loss_is_last_and_has_no_ratio():
 def test_a_run_that_failed_is_counted_and_not_averaged():
     runs = [run("DDP", 0, 4.0), replace(run("DDP", 1, 1.0), failed="exit code 1")]
     assert Cell("gpt", "1gbit", 1.5, runs).table()[1][2:5] == ["1, 1 failed", "x 1", "10.0"]
+
+
+def test_only_the_marked_part_of_a_page_is_replaced(tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n")
+    fill_in(page, [["a", "b"], ["1", "2"]])
+    assert page.read_text() == f"before\n{BEGIN}\n\n| a | b |\n| --- | --- |\n| 1 | 2 |\n\n{END}\nafter\n"
 
 
 def test_the_learning_rate_is_that_which_needs_the_fewest_samples():
