@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from hpctrain.collectives.group import Group
+from hpctrain.comm.numa import own_cores
 from hpctrain.comm.operation import Op
-from hpctrain.launch.cores import own_cores
 from hpctrain.run.usage.cpu_times import busy_seconds, own_seconds
 from hpctrain.run.usage.energy import EnergyMeter, nvml_counters, rapl_counters
 

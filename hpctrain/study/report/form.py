@@ -31,8 +31,10 @@ def form_files(found: Findings) -> Iterator[tuple[str, str]]:
         yield f"{name}.tex", as_latex(f"{table.title}. {table.note}".strip(), [table.head, *table.rows])
         series = next((each for each in found.headline if name == f"scaling-{each.mode.value}"), None)
         numbers = [_numbers(series, world) for world in series.worlds] if series else []
-        rows = [[*numbers[0]], *([*row.values()] for row in numbers)] if numbers else None
-        yield f"{name}.csv", as_csv(rows) if rows else as_csv([table.head, *table.rows])
+        if numbers:
+            yield f"{name}.csv", as_csv([numbers[0].keys(), *(row.values() for row in numbers)])
+        else:
+            yield f"{name}.csv", as_csv([table.head, *table.rows])
 
 
 def _numbers(series: Series, world: ScalingPoint) -> dict[str, object]:

@@ -175,7 +175,7 @@ class _ComputeRequest:
 
     def _charged(self, world: ScalingPoint) -> dict[str, int]:
         """The cores and GPUs of a whole node."""
-        node = next(iter(self._found.study.environment.get("nodes", ())), {})
+        node = (self._found.study.environment.get("nodes") or [{}])[0]
         cores, gpus = self._asked.cores_per_node, self._asked.gpus_per_node
         if not cores:
             self._notes.append(

@@ -61,9 +61,9 @@ class StrategyTrial:
                         steps[index].extend(self._turn(pair[index], begin))
                 if max(map(median, steps)) > _CLEAR * min(map(median, steps)):
                     break
-        except NoTrial as reason:
+        except NoTrial as ended:
             if not all(steps):
-                return replace(choice, reason=f"{choice.reason}. It was not timed against {pair[1]}, because {reason}")
+                return replace(choice, reason=f"{choice.reason}. It was not timed against {pair[1]}, because {ended}")
         seconds = [median(times) for times in steps]
         winner = int(seconds[0] > _MARGIN * seconds[1])
         reason = (
