@@ -205,6 +205,9 @@ def test_saves_leave_accumulated_gradients_alone(launch, nodes, folder, strategy
     for settings in (["checkpoint.snapshot_seconds=0"], [SNAPSHOTS, BACKGROUND, "checkpoint.every_steps=1"]):
         launch(nodes)
         weights.append(script(folder / str(len(weights)), *settings, accumulate=3, **strategy)[1])
+    if "shard" in strategy:  # ranks average these in a step, and also for a save: the same mean, rounded more often
+        for name in ("1.running_mean", "1.running_var"):
+            torch.testing.assert_close(*(state.pop(name) for state in weights), rtol=0, atol=torch.finfo().eps)
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
