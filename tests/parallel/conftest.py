@@ -286,7 +286,8 @@ def _name_of(size: int) -> str:
 
 def _size(item: pytest.Item) -> int:
     """The size of the world that a test runs in."""
-    assert isinstance(item, pytest.Function)
+    if "world" not in getattr(getattr(item, "callspec", None), "params", {}):
+        raise pytest.UsageError(f"run tests/parallel and {item.nodeid} in separate commands")
     return int(item.callspec.params["world"])
 
 
