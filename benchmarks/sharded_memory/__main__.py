@@ -5,9 +5,9 @@ mixed precision, the proportional memory (Pss: what n processes share counts as 
 process at the end of backward, when there is most of it, mean over ranks; beside it weights + gradients + optimizer
 state by the formula. Where ranks do not share memory, also the most that a whole step added (VmHWM).
 
-    float32, on one node  none 16 P (replicated)   optimizer 4P/n + 4P + 8P/n   gradients, parameters 16 P/n
-    mixed                 none 2P + 2P + 12P       optimizer 2P + 2P + 12P/n    gradients 2P + 16P/n
-                                                                                parameters 16 P/n
+    on one node  none (replicated)  optimizer           gradients  parameters
+    float32      16 P               4P/n + 4P + 8P/n    16 P/n     16 P/n
+    mixed        2P + 2P + 12P      2P/n + 2P + 12P/n   18 P/n     16 P/n
 
 Gradients that are sharded are kept in float32: 4P/n, where the paper has 2P/n. Activations, messages and the few
 buckets that are under way come on top.
@@ -38,8 +38,8 @@ FORMULAS: Mapping[tuple[str, str], Callable[[int], float]] = {
     ("full", "gradients"): lambda n: 16 / n,
     ("full", "parameters"): lambda n: 16 / n,
     ("bf16_mixed", "none"): lambda n: 16,
-    ("bf16_mixed", "optimizer"): lambda n: 4 + 12 / n,
-    ("bf16_mixed", "gradients"): lambda n: 2 + 16 / n,
+    ("bf16_mixed", "optimizer"): lambda n: 2 / n + 2 + 12 / n,
+    ("bf16_mixed", "gradients"): lambda n: 18 / n,
     ("bf16_mixed", "parameters"): lambda n: 16 / n,
 }
 """(precision, shard) -> bytes for each weight, on one of n ranks."""
@@ -67,7 +67,7 @@ def measure(worlds: list[int], raw: Path) -> list[list[str]]:
             samples = launch(ranks, precision, shard)
             append_samples(raw, samples)
             measured, peak = (f"{sample.value / MIB:.0f}" for sample in samples)
-            shares = precision == "full" and shard != "none"
+            shares = shard != "none" and (precision, shard) != ("bf16_mixed", "parameters")
             expected = formula(ranks) * NUM_WEIGHTS / MIB
             table.append([str(ranks), precision, shard, f"{expected:.0f}", measured, "" if shares else peak])
             print(*table[-1], flush=True)

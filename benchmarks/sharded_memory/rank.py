@@ -12,7 +12,7 @@ import hpctrain
 from benchmarks.harness.peak_memory import high_water, reset_high_water, warm_up
 from benchmarks.harness.pss import mappings, total
 from benchmarks.harness.samples import Sample, append_samples
-from hpctrain.arrays.freed_memory import returning_freed_memory
+from hpctrain.arrays.freed_memory import return_freed_memory_for
 
 STEPS = 3  # the first makes the optimizer's state
 
@@ -25,6 +25,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     asked = parser.parse_args()
     hpctrain.init()
+    return_freed_memory_for(main)  # or `distribute` would make the C library keep what is freed, for faster steps
     torch.set_num_threads(1)
     comm = MPI.COMM_WORLD
     costs = {title: comm.allreduce(cost) / comm.size for title, cost in measure(asked.precision, asked.shard).items()}
@@ -34,7 +35,6 @@ def main() -> None:
         append_samples(asked.out, samples)
 
 
-@returning_freed_memory()  # or `distribute` would make the C library keep what is freed, for faster steps
 def measure(precision: str, shard: str) -> dict[str, float]:
     """Bytes of this rank that training added. All ranks."""
     comm = MPI.COMM_WORLD
