@@ -350,7 +350,8 @@ def _rival(taken: StrategyOption, options: Sequence[StrategyOption], free: float
     """The best other option whose interval overlaps with that of `taken`.
 
     Options on one mesh share their timings and most of their error. So another mesh comes first, if its forecast is
-    inside the interval of `taken`. Approximate strategies are left out: a few of their steps do not stand for all.
+    inside the interval of `taken`; and before all the job's own, because divided models share errors too. Approximate
+    strategies are left out: a few of their steps do not stand for all.
     """
     longest = taken.step.interval[1]
     exact = [option for option in options if STRATEGY_FACTS[option.job.parallel.strategy].is_exact]
@@ -358,7 +359,8 @@ def _rival(taken: StrategyOption, options: Sequence[StrategyOption], free: float
     if taken not in exact or not fitting:
         return None
     elsewhere = [option for option in fitting if option.degrees != taken.degrees and option.step.seconds <= longest]
-    best = _take(elsewhere or fitting, free, "").taken
+    own = [option for option in elsewhere if option.degrees == options[0].degrees]
+    best = _take(own or elsewhere or fitting, free, "").taken
     return best if best.step.interval[0] <= longest else None
 
 

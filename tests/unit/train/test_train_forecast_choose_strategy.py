@@ -230,6 +230,13 @@ def test_the_rival_is_on_another_mesh_if_that_may_be_faster() -> None:
     assert replicas.rival.job.parallel.shard != replicas.taken.job.parallel.shard
 
 
+def test_a_divided_model_is_timed_against_replicas_although_other_meshes_have_shorter_forecasts() -> None:
+    choice = chosen(between=Link(1e-5, 2e-8), nodes=4)
+    shorter = {option.degrees for option in choice.options if 1.1 * option.step.seconds < choice.rival.step.seconds}
+    assert choice.rival.degrees == (4, 1, 1, 1)
+    assert shorter > {choice.taken.degrees}
+
+
 @pytest.mark.parametrize("settings", [(), ("parallel.order=[data]",), ("parallel.tensor=2",)])
 def test_every_option_can_start_and_continue_on_its_nodes(settings: tuple[str, ...]) -> None:
     options = chosen(*settings, between=SLOW, nodes=4).options
