@@ -99,9 +99,10 @@ class Console(Reporter):
         return f"{step}  epoch {epoch:>{len(epochs)}}/{epochs}" if epoch else step
 
     def _table(self, rows: Rows) -> None:
-        for label, text in rows:
-            if text:
-                self.say(f"  {label:<14} {text}")
+        shown = [(label, text) for label, text in rows if text]
+        width = max([14, *(len(label) for label, _ in shown if len(label) <= 30)])  # users name their metrics
+        for label, text in shown:
+            self.say(f"  {label:<{width}} {text}")
 
 
 def header(info: RunInfo) -> Rows:
