@@ -52,7 +52,7 @@ def test_a_script_has_energy_and_flops_and_counting_changes_no_bit(
         write_rapl(counters, 0)
         with hpctrain.Run("a", f"run.count_flops={counts}", "run.curves=false", dir=folder / counts) as run:
             model = torch.nn.Sequential(torch.nn.Linear(300, 256), torch.nn.Dropout(), torch.nn.Linear(256, 2))
-            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
+            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), group=group)
             run.track(model=model, optimizer=optimizer)
             for inputs in run.loader(torch.rand(21, 300), 7):
                 optimizer.zero_grad()
