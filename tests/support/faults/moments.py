@@ -222,7 +222,7 @@ def main() -> None:
     parser.add_argument("--plant", choices=BUGS, help="a bug that must be found")
     given, counts = parser.parse_args(), Counter[str]()
     adopt_orphans()
-    import_module("hpctrain.run.run").environment_facts = lambda *_: {}  # a fifth of the time of a start
+    import_module("hpctrain.run.run").environment_facts = lambda *_: {"nodes": []}  # a fifth of the time of a start
     for place, scenario in enumerate(SCENARIOS):
         moments, chance = len(range(place, given.moments, len(SCENARIOS))), random.Random(f"{given.seed} {place}")
         counts += disturb(given.folder.resolve() / "disturbed", scenario, moments, chance, given.plant)
