@@ -98,9 +98,14 @@ def mean_loss(records: Sequence[StepRecord]) -> float:
 def further_means(records: Sequence[StepRecord]) -> dict[str, float]:
     """The means of the first few other values, such as the terms of a loss; a step need not have all."""
     names = [*dict.fromkeys(name for record in records for name in record.more)][:_MOST_FURTHER]
-    return {
-        name: _finite_mean([(record.more.get(name, math.nan), record.samples) for record in records]) for name in names
-    }
+    return {name: _mean_of(name, records) for name in names}
+
+
+def _mean_of(name: str, records: Sequence[StepRecord]) -> float:
+    steps = [(record.more.get(name, math.nan), record.samples) for record in records]
+    if name == "perplexity":  # the exponential of a mean loss
+        return math.exp(_finite_mean([(math.log(value), samples) for value, samples in steps if value > 0]))
+    return _finite_mean(steps)
 
 
 def _finite_mean(steps: Sequence[tuple[float, int]]) -> float:
