@@ -162,6 +162,10 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     check(batch, job.run, job.parallel.model_copy(update={"data": 0}))  # the script may set further axes
     has_this_python = not (batch.container or site.modules or site.setup)
     script.check(has_this_python=has_this_python)
+    if job.checkpoint.key_file:  # a command or a variable may only exist in the job
+        from hpctrain.launch.user_key import keyring_of
+
+        _ = keyring_of(job.checkpoint).source.key
     check_installed(job.run.metrics_to if has_this_python else ())
     return batch
 

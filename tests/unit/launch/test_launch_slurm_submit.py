@@ -52,6 +52,13 @@ def test_a_dry_run_shows_the_script_and_does_nothing(slurm: object, capsys: pyte
     assert not Path("runs").exists()
 
 
+def test_the_key_file_of_a_script_is_checked(slurm: object, capsys: pytest.CaptureFixture) -> None:
+    Path("loop.py").write_text("")
+    assert main(["checkpoint.key_file=absent", "--", "loop.py"]) == 2
+    assert "absent cannot be read" in capsys.readouterr().err
+    assert calls() == []
+
+
 def test_threads_need_cores_where_nothing_else_says_how_many(slurm: object, capsys: pytest.CaptureFixture) -> None:
     assert main(["--dry-run", "run.threads=6"]) == 0
     assert "#SBATCH --cpus-per-task=6\n" in capsys.readouterr().out
