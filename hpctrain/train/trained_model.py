@@ -91,7 +91,7 @@ class TrainedModel:
 
         Args:
             samples: (n, ...) numbers; if the data was a table, also any object with named columns in any order: a data
-                frame of pandas or polars, a table of Arrow, a structured array, a dict.
+                frame of pandas or polars, a table of Arrow, a structured array, a dict, a list of dicts.
 
         Returns:
             For classification the labels, (n,); for text the next byte at each position, (n, context); for regression
@@ -128,7 +128,8 @@ class TrainedModel:
         """Samples in the shape that the model takes, before their preparation. Raises InputError if they do not fit."""
         shape = self._sample_shape
         table = _named_columns(samples) if self.features else None
-        raw = as_numbers("samples", samples if table is None else self._columns(table))
+        what = 'samples without names of columns, as in {"column": [...]}' if self.features else "samples"
+        raw = as_numbers(what, samples if table is None else self._columns(table))
         if not raw.ndim or not _is_joined(raw.shape[1:], shape):
             names = f": {shown(self.features)}" if self.features else ""
             raise InputError(
@@ -278,6 +279,9 @@ def _named_columns(samples: Any) -> dict[str, Any] | None:
 
     NumPy converts most tables to an array, but in the order of their own columns.
     """
+    if isinstance(samples, list | tuple) and samples and all(isinstance(row, Mapping) for row in samples):
+        common = (key for key in samples[0] if all(key in row for row in samples))
+        return {str(key): [row[key] for row in samples] for key in common}
     if hasattr(samples, "keys"):
         keys = samples.keys()
         return {str(key): samples[key] for key in keys}

@@ -326,7 +326,7 @@ class Csv(Source):
             elif _share_of_numbers(head, self._features[position]) >= 0.5:
                 problem = "is not a number; correct it, or leave it empty and set data.missing"
             else:
-                problem = "is not a number; remove the column from data.features, or add it to data.categories"
+                problem = "is not a number; list only other columns in data.features, or add it to data.categories"
         return DataError(f'{self.where(row, position)}: "{_short(cell)}" {problem}')
 
 

@@ -45,6 +45,9 @@ def test_categories_are_those_of_the_file(table: Path, kind: type | None) -> Non
     model, shown = trained(table, "csv", categories=["zip", "flag", "floor", "code"])
     assert "zip=01234" in model.features
     np.testing.assert_array_equal(model.outputs(pandas.read_csv(table, dtype=kind)), shown)
+    np.testing.assert_array_equal(model.outputs(pandas.read_csv(table, dtype=kind).to_dict("records")), shown)
+    with pytest.raises(InputError, match="samples without names of columns"):
+        model.outputs([[1, "01234", "true", 1, "7a"]])
 
 
 class Polars:
