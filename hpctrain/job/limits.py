@@ -127,6 +127,7 @@ FLAGS: Mapping[str, float] = {
     "--smallest": RANKS,
     "--runs": ANY,
     "--margin": 4096,
+    "--hours-per-job": 4096,
     "--cores-per-node": 4096,
     "--ranks-per-node": RANKS_OF_A_NODE,
     "-n": RANKS_OF_A_NODE,

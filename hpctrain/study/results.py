@@ -111,6 +111,7 @@ class StorageUse(NamedTuple):
         logs: the run directory without its checkpoints.
         keep: number of checkpoints that a long run keeps.
         every_steps, every_seconds: how often it writes one; 0: not set.
+        metrics_bytes, rank_bytes: the parts of `logs` that grow with the steps, and with the ranks.
     """
 
     data: FileCount | None = None
@@ -119,13 +120,16 @@ class StorageUse(NamedTuple):
     keep: int = 1
     every_steps: int = 0
     every_seconds: float = 0.0
+    metrics_bytes: int = 0
+    rank_bytes: int = 0
 
-    @property
-    def kept(self) -> FileCount | None:
-        """What a long run leaves on disk."""
+    def kept(self, times_steps: float, times_ranks: float = 1.0) -> FileCount | None:
+        """What a run with so many times the steps and ranks leaves on disk; the number of files is as measured."""
         if not (self.checkpoint and self.logs):
             return None
-        return FileCount(*(self.keep * one + rest for one, rest in zip(self.checkpoint, self.logs, strict=True)))
+        more = (times_steps - 1) * self.metrics_bytes + (times_ranks - 1) * self.rank_bytes
+        files, size = (self.keep * one + rest for one, rest in zip(self.checkpoint, self.logs, strict=True))
+        return FileCount(files, size + round(more))
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ DEFINITIONS: Mapping[str, str] = {
         "Metrics of the last evaluation, on data that was not trained on, after the steps that a run has made. In weak "
         "scaling larger worlds have seen more samples in as many steps, and made fewer steps for each."
     ),
-    "Node-hours": ("Hours of training until an evaluation first reached the target, times the number of nodes."),
+    "Node-hours": "Hours times the number of nodes. Those to a target end when an evaluation first reaches it.",
     "What training costs": (
         "The median step times the steps of an epoch, and of the whole training (training.epochs or "
         "training.max_steps). Start-up, evaluations and checkpoints are not included. Node-hours count whole nodes; "

@@ -101,7 +101,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         yield drawn("throughput", "Samples a second of all ranks together.", figure, axes)
 
     most = max(world.peak_rss_bytes for series in group for world in series.worlds)
-    unit, size = ("GiB", 2.0**30) if most >= 2**30 else ("MiB", 2.0**20)
+    unit, size = ("GB", 1e9) if most >= 1e9 else ("MB", 1e6)
     figure, axes = against_ranks("Memory per rank", lambda world: _sure(world.peak_rss_bytes / size))
     charts.from_zero(axes)
     axes.set_ylabel(f"{unit}, at the peak", color=QUIET, fontsize=9)

@@ -137,13 +137,14 @@ def _files(found: Findings) -> Table:
     interval = min(filter(None, [use.every_steps * world.seconds.value, use.every_seconds]), default=0)
     every = formatting.duration(interval) if interval else "1 to 30 minutes"  # as checkpoint.automatic
     saves = f"A job writes a checkpoint every {every}, and reads one when it restarts."
+    times_steps = world.training_steps / (world.runs[0].steps or 1) or 1.0
     rows = (
         row("read: the data set", use.data),
-        row("read per hour, at most", per_hour(use.data, epoch)),
+        row("read per hour, if not kept in memory", per_hour(use.data, epoch)),
         row("written: each checkpoint", use.checkpoint),
         row("written per hour, at most", per_hour(use.checkpoint, interval or 60)),
         row("written: logs and metrics of a measured run", use.logs),
-        row(f"kept on disk, with {formatting.count(use.keep, 'checkpoint')}", use.kept),
+        row(f"kept on disk, with {formatting.count(use.keep, 'checkpoint')}", use.kept(times_steps)),
     )
     note = "The hourly rate assumes that each epoch reads the data again; those that fit into memory are read once."
     if use.data is None:

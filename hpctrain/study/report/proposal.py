@@ -130,10 +130,11 @@ def _plan(found: Findings) -> Iterator[str]:
         hours = seconds * typical.nodes / 3600
         cost = f" and costs {formatting.node_hours(hours)}" * (hours >= 0.1 and typical.nodes > 1)
         where = f" on {series.size(typical)}" * (largest is not typical)
-        yield f"A full training of {typical.training_steps:,.0f} steps{where} takes about {_roughly(seconds)}{cost}."
+        yield f"A full training of {typical.training_steps:,.0f} steps{where} takes about {roughly(seconds)}{cost}."
 
 
-def _roughly(seconds: float) -> str:
+def roughly(seconds: float) -> str:
+    """A duration in a sentence."""
     if seconds >= 5400:
         return f"{round(seconds / 3600, 1 if seconds < 36000 else 0):,g} hours"
     return f"{seconds / 60:.0f} minutes" if seconds >= 90 else formatting.count(max(round(seconds), 1), "second")

@@ -168,7 +168,7 @@ def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
         if_known(world.median("model_flops_per_second"), formatting.flops),
         world.speedup.text(formatting.number),
         world.efficiency.text(formatting.percent),
-        formatting.binary_size(world.peak_rss_bytes),
+        formatting.size(world.peak_rss_bytes),
         formatting.binary_size(world.sent_bytes),
         if_known(world.energy("joules_per_sample"), lambda each: f"{formatting.energy(each)} ({world.energy_source})"),
         formatting.seconds(world.startup_seconds),
@@ -202,8 +202,8 @@ def _costs(title: str, series: Series) -> Table:
                 *([formatting.node_hours(whole.value * world.gpus / 3600, "GPU")] if has_gpus else []),
             )
         )
-    head = ("ranks", "nodes", "an epoch", "its node-hours", "whole training", "node-hours", "core-hours")
-    return Table(title, (*head, *(["GPU-hours"] if has_gpus else [])), tuple(rows))
+    head = ("ranks", "nodes", "an epoch", "its node time", "whole training", "node time", "core time")
+    return Table(title, (*head, *(["GPU time"] if has_gpus else [])), tuple(rows))
 
 
 def _breakdown(title: str, series: Series) -> Table:

@@ -213,6 +213,9 @@ def _request(parser: Parser, arguments: Sequence[str]) -> ExistingStudy:
     )
     parser.add_argument("--margin", type=count, default=10, metavar="PERCENT", help="added to the hours (default: 10)")
     parser.add_argument(
+        "--hours-per-job", type=positive, default=24, metavar="N", help="the centre's time limit (default: 24)"
+    )
+    parser.add_argument(
         "--mode", choices=[mode.value for mode in Scaling], help="default: that of the jobs in the report"
     )
     parser.add_argument("--variant", default="", metavar="NAME", help="default: the one that the report describes")

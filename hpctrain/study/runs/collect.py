@@ -18,7 +18,7 @@ from hpctrain.study.fit import Fit, fit
 from hpctrain.study.forecast import Forecast, Scaling, forecast, world_sizes
 from hpctrain.study.measurement import Measurement
 from hpctrain.study.results import FileCount, StorageUse, Study
-from hpctrain.study.runs.file_sizes import count_data, count_files
+from hpctrain.study.runs.file_sizes import count_data, count_files, total_bytes
 from hpctrain.study.runs.finished import FinishedRun, merged
 from hpctrain.study.runs.options import ForecastOptions
 from hpctrain.study.runs.read import finished_run
@@ -126,6 +126,8 @@ def _storage(plan: StudyPlan, run: FinishedRun, data: FileCount | None) -> Stora
         saves.keep + bool(saves.keep_best),
         saves.every_steps,
         60 * saves.every_minutes,
+        metrics_bytes=total_bytes(run.run_dir.metrics),
+        rank_bytes=total_bytes(run.run_dir.path / "logs") + total_bytes(run.run_dir.steps),
     )
 
 

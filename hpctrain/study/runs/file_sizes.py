@@ -35,6 +35,11 @@ def count_files(paths: Iterable[Path | str], most: int | None = None) -> FileCou
     return FileCount(files, total)
 
 
+def total_bytes(path: Path) -> int:
+    """Of a file or folder; 0 if it cannot be listed."""
+    return counted.size if (counted := count_files([path])) else 0
+
+
 def count_data(paths: Iterable[str], folder: str) -> FileCount | None:
     """The data of a job that ran in `folder`, unless counting would delay every report."""
     named = [path for path in paths if path]

@@ -38,12 +38,14 @@ class RequestOptions:
         nodes: of the "smallest", "typical" and "largest" job, as far as they are given.
         runs: of each of these, or one number for all.
         margin: in percent.
+        hours_per_job: the time limit of the centre.
     """
 
     nodes: Mapping[str, int]
     runs: tuple[int, ...]
     steps: int
     margin: int
+    hours_per_job: int
     mode: Scaling | None
     variant: str
     link: str

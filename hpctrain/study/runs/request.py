@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from math import ceil
 from pathlib import Path
 
 from hpctrain import formatting
@@ -13,7 +14,7 @@ from hpctrain.job.limits import RANKS, check_count
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.findings import Findings
-from hpctrain.study.report.proposal import left_out
+from hpctrain.study.report.proposal import left_out, roughly
 from hpctrain.study.runs.collect import MeasuredRuns, collect, forecast_all
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions
 from hpctrain.study.runs.study_plan import StudyPlan
@@ -55,6 +56,8 @@ class _ComputeRequest:
         self._found, self._plan, self._out, self._asked = found, plan, out, asked
         self._notes: list[str] = []
         self._totals: dict[str, list[float]] = {}
+        self._planned: list[str] = []  # parts of a sentence
+        self._node_hours_range = (0.0, 0.0)
         main = next((series for series in found.headline if series.mode is asked.mode), found.main)
         if asked.mode not in (None, main.mode):
             raise InputError(f"--mode: the study has only measured {main.mode.value} scaling")
@@ -64,6 +67,11 @@ class _ComputeRequest:
         full = max((world.ranks_per_node for world in main.worlds if not world.is_crowded), default=0)
         self._per_node = asked.ranks_per_node or (full if most > 1 else 0) or advised.ranks_per_node
         check_count(most * self._per_node, RANKS, f"ranks ({most:,} nodes x {self._per_node:,} ranks per node)")
+        if self._per_node > full > 0:
+            self._notes.append(
+                f"The forecast for {self._per_node:,} ranks on a node extrapolates from {full:,}, and may be far off: "
+                "run the study on a full node of the centre before you quote it."
+            )
         self._series = self._series_for(main, most * self._per_node)
 
     def _series_for(self, main: Series, ranks: int) -> Series:
@@ -75,7 +83,7 @@ class _ComputeRequest:
         problem = f"{ranks:,} ranks cannot share the {first.batch_size:,} samples of a step in strong scaling"
         if self._asked.mode or Scaling.WEAK not in by_mode:
             raise InputError(f"{problem}: ask for fewer nodes, or measure a larger batch or --mode weak")
-        self._notes.append(f"The batch grows with the job, because {problem}.")
+        self._notes.append(f"The batch grows with the job, at every size, because {problem}.")
         return by_mode[Scaling.WEAK]
 
     def lines(self) -> Iterator[str]:
@@ -95,9 +103,27 @@ class _ComputeRequest:
             terms = " + ".join(map(_written, hours))
             terms = f"({terms})" if len(hours) > 1 else terms
             yield f"  {unit:<12}{terms} x {factor:g} = {_written(sum(hours) * factor)}"
+        low, high = (_written(hours * factor) for hours in self._node_hours_range)
+        if low != high:
+            yield f"  {'range':<12}{low} to {high} node-hours, by the intervals of the steps"
+        yield "\nFor the proposal, in place of the plan in the report's paragraph"
+        yield textwrap.fill(self._paragraph([*jobs.values()], factor), 100, break_on_hyphens=False)
         yield ""
         for note in dict.fromkeys([*self._notes, *(caveat.warning for caveat in caveats(self._found))]):
             yield textwrap.fill(note, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+
+    def _paragraph(self, jobs: Sequence[_RequestedJob], factor: float) -> str:
+        amounts = [f"{_written(sum(hours) * factor)} {unit}" for unit, hours in self._totals.items()]
+        others = f" ({', '.join(amounts[1:])})" if amounts[1:] else ""
+        margin = f"Including {self._asked.margin}% for evaluations, checkpoints and failed runs, we"
+        forecast = [*dict.fromkeys(formatting.count(job.nodes, "node") for job in jobs if job.is_forecast)]
+        basis = "These times are based on measured steps."
+        if forecast:
+            basis = f"Times on {formatting.listed(forecast)} are forecast by a performance model fitted to our runs."
+        return (
+            f"We plan {formatting.listed(self._planned)}. {basis} {margin if self._asked.margin else 'We'} request "
+            f"{amounts[0]}{others}."
+        )
 
     def _job(self, nodes: int) -> _RequestedJob:
         series, study, ranks = self._series, self._found.study, nodes * self._per_node
@@ -127,6 +153,10 @@ class _ComputeRequest:
             self._notes.append(f"The forecast assumes the link {link} between nodes; --link sets that of the centre.")
         (point,) = made[series.variant][0].points
         batch = round(point.samples_per_second * point.seconds.value)
+        if batch > (most := nearest.steps_per_epoch * nearest.batch_size) > 0:
+            self._notes.append(
+                f"A step of {batch:,} samples needs more data: the training set of the study has at most {most:,.0f}."
+            )
         return _RequestedJob(nodes, ranks, batch, Estimate(*point.seconds, 0), nearest, True)
 
     def _rows(self, job: _RequestedJob, runs: int) -> Iterator[tuple[str, str]]:
@@ -143,6 +173,16 @@ class _ComputeRequest:
             "wall time",
             f"{_written(setup)} s set-up + {steps:,} steps x {_written(step)} s = {_written(wall)} h{mark}",
         )
+        limit = self._asked.hours_per_job
+        each_run = ceil(wall / limit)
+        of_run = f"{formatting.count(each_run, 'job')} of at most {limit} h"
+        yield "jobs", f"{formatting.count(runs, 'run')} x {of_run} = {runs * each_run:,}{mark}"
+        self._planned.append(
+            f"{formatting.count(runs, 'run')} of {steps:,} steps on {formatting.count(job.nodes, 'node')} "
+            f"(about {roughly(wall * 3600)}{' each' * (runs > 1)})"
+        )
+        low, high = (runs * job.nodes * (setup + steps * end) / 3600 for end in (job.seconds.low, job.seconds.high))
+        self._node_hours_range = self._node_hours_range[0] + low, self._node_hours_range[1] + high
         counts = f"{formatting.count(runs, 'run')} x {formatting.count(job.nodes, 'node')}"
         yield "node-hours", f"{counts} x {_written(wall)} h = {_written(hours)}{mark}"
         self._totals.setdefault("node-hours", []).append(hours)
@@ -152,7 +192,8 @@ class _ComputeRequest:
             yield f"{unit}-hours", f"{product} = {_written(hours * number)}{mark}"
         if memory := world.most("node_memory_bytes") * self._per_node / world.ranks_per_node:
             yield "memory", f"{formatting.size(memory)} per node, {formatting.size(memory * job.nodes)} in all{mark}"
-        if kept := self._found.study.storage(world.runs[0]).kept:
+        measured = world.runs[0]
+        if kept := self._found.study.storage(measured).kept(steps / (measured.steps or 1), job.ranks / world.ranks):
             each = f"{formatting.count(runs, 'run')} x {formatting.size(kept.size)}"
             yield "storage", f"{each} = {formatting.size(runs * kept.size)}, without the data set{mark}"
         if self._per_node == world.ranks_per_node and (
@@ -160,7 +201,7 @@ class _ComputeRequest:
         ):
             product = f"{_written(hours)} node-hours x {_written(kilowatts)} kW ({world.energy_source})"
             yield "energy", f"{product} = {_written(hours * kilowatts)} kWh{mark}"
-        if wall > 24:
+        if each_run > 1:
             self._notes.append("A run that exceeds the centre's time limit continues from its checkpoint in a new job.")
 
     def _efficiency(self, job: _RequestedJob) -> str:
@@ -181,6 +222,12 @@ class _ComputeRequest:
             self._notes.append(
                 "Core- and GPU-hours are for the nodes as the runs saw them. If the centre charges for others, give "
                 "--cores-per-node and --gpus-per-node."
+            )
+        used = round(world.cores / world.ranks * self._per_node)
+        if not world.gpus and 0 < 2 * used <= cores:
+            self._notes.append(
+                f"These jobs use {used:,} of the {cores:,} cores that a node is charged for. For the hours of full "
+                "nodes, run the study on one of them."
             )
         units = {"core": cores or node.get("cores", 0), "GPU": gpus or (world.gpus and len(node.get("gpus", ())))}
         return {unit: number for unit, number in units.items() if number}

@@ -220,7 +220,7 @@ def test_without_a_target_the_whole_training_has_its_cost() -> None:
     runs = [a_run(STRONG, ranks, seconds=3.6 / ranks, nodes=ranks, gpus=2 * ranks, cores=8 * ranks) for ranks in (1, 2)]
     found = findings(runs)  # 20 steps an epoch, 2000 in all
     (costs,) = (table for table in tables.of_mode(found, STRONG) if table.title == "What training costs")
-    assert costs.head[2:] == ("an epoch", "its node-hours", "whole training", "node-hours", "core-hours", "GPU-hours")
+    assert costs.head[2:] == ("an epoch", "its node time", "whole training", "node time", "core time", "GPU time")
     assert costs.rows == (
         ("1", "1", "72.0 s", "0.0200 node-hours", "2.00 hours", "2.00 node-hours", "16.0 core-hours", "4.00 GPU-hours"),
         ("2", "2", "36.0 s", "0.0200 node-hours", "1.00 hours", "2.00 node-hours", "16.0 core-hours", "4.00 GPU-hours"),

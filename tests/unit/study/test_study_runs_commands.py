@@ -257,7 +257,8 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     run(*SMALL, "--out", "s", start=MadeRuns(lambda summary: {**summary, "step_seconds": {"median": 0.36, "p90": 1}}))
     options = "--smallest 1 --largest 64 --runs 50,20 --steps 1e6 --cores-per-node 128 --gpus-per-node 4"
     assert run("request", "s", *options.split()) == 0
-    _, small, large, total, notes = capsys.readouterr().out.split("\n\n")
+    _, small, large, total, *texts = capsys.readouterr().out.split("\n\n")
+    paragraph, notes = (" ".join(text.split()) for text in texts)
     assert "1.50 s set-up + 1,000,000 steps x 0.360 s = 100 h" in small
     assert "50 runs x 1 node x 100 h = 5,000" in small
     assert "5,000 node-hours x 128 cores = 640,000" in small
@@ -267,7 +268,15 @@ def test_a_request_shows_its_arithmetic_and_marks_forecasts(capsys: pytest.Captu
     ((wall, hours),) = re.findall(r"20 runs x 64 nodes x (\S+) h = (\d+)", large.replace(",", ""))
     assert int(hours) == round(20 * 64 * float(wall))
     assert f"(5,000 + {int(hours):,}) x 1.1 = {round((5000 + int(hours)) * 1.1):,}" in total
+    assert "50 runs x 5 jobs of at most 24 h = 250" in small
+    assert "We plan 50 runs of 1,000,000 steps on 1 node (about 100 hours each) and 20 runs" in paragraph
+    assert "Times on 64 nodes are forecast" in paragraph
+    assert f"we request {round((5000 + int(hours)) * 1.1):,} node-hours" in paragraph
     assert "assumes the link hdr200" in notes
+    assert "use 2 of the 128 cores" in notes
+    assert "A step of 8,192 samples needs more data" in notes
+    run("request", "s", "--largest", "2", "--ranks-per-node", "16", "--steps", "9")
+    assert "16 ranks on a node extrapolates from 2" in capsys.readouterr().out
     for wrong, message in {
         "--steps 1.5": "1.5 is not a whole number",
         "--runs inf": "inf is not a whole number",
@@ -308,6 +317,16 @@ def test_files_are_counted_and_what_old_summaries_lack_is_not_known(reports: lis
     assert jobs["model FLOP/s"] == jobs["energy per sample"] == "not known"
     with pytest.raises(InputError, match="--data absent: a file or folder does not exist"):
         run("report", "s", "--data", "absent")
+
+
+def test_the_storage_of_a_request_grows_with_steps_and_ranks(capsys: pytest.CaptureFixture) -> None:
+    run(*SMALL, "--out", "s")
+    for folder in Path("s/runs").iterdir():
+        for file, size in {"checkpoints/step-00000040/a": 10, "logs/a.flight": 10**6, "metrics.jsonl": 4000}.items():
+            (folder / file).parent.mkdir(parents=True, exist_ok=True)
+            (folder / file).write_text(" " * size)
+    run("request", "s", "--smallest", "1", "--largest", "8", "--steps", "1e6")
+    assert re.findall(r"storage +1 run x (\d+) MB", capsys.readouterr().out) == ["101", "108"]
 
 
 def test_steps_of_srun_get_their_energy_from_sacct(reports: list[Study], monkeypatch: pytest.MonkeyPatch) -> None:
