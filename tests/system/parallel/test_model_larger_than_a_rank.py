@@ -16,11 +16,14 @@ NAMES = "loop", "pretrained", "built-in"
 
 @pytest.mark.slow
 def test_results_are_those_of_one_process_without_a_limit(launch, repository, tmp_path):
+    # glibc may reserve 64 MiB of addresses for a new thread, which the limit counts although they take no memory.
+    env = {"PYTHONPATH": str(repository / "tests"), "MALLOC_ARENA_MAX": "1"}
+
     def run(action, ranks=0):
         launcher = ["-m", "hpctrain.local", "-n", str(ranks)] * bool(ranks)
         command = sys.executable, *launcher, str(repository / "tests/support/programs/limited_memory.py"), action
         for name in NAMES:
-            done = launch(*command, name, cwd=tmp_path, env={"PYTHONPATH": str(repository / "tests")}, timeout=900)
+            done = launch(*command, name, cwd=tmp_path, env=env, timeout=900)
             assert done.returncode == 0, done.stderr
 
     def summary(folder, name):
