@@ -106,6 +106,7 @@ def assert_all_have_trained(trained: Mapping[str, dict[str, Any]]) -> None:
         assert told["final"]["train_loss"] < 2.5, name  # a guess among ten digits has 2.303
 
 
+@pytest.mark.slow
 def test_options_train_with_the_strategies_that_allow_them(train: Callable) -> None:
     assert_all_have_trained(train(in_few_runs()))
 

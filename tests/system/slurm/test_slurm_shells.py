@@ -98,6 +98,7 @@ def test_one_task_trains_without_mpi(launch: Callable, cluster: dict[str, str], 
     assert (summary(tmp_path)["status"], summary(tmp_path)["steps"]) == ("completed", 2)
 
 
+@pytest.mark.slow
 def test_ranks_of_mpirun_do_not_keep_the_number_of_the_batch_shell(
     launch: Callable, cluster: dict[str, str], tmp_path: Path
 ) -> None:
