@@ -27,6 +27,7 @@ from hpctrain.launch.slurm.resources import (
 from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
 from hpctrain.launch.slurm.site import Site, add_site_flags, site_of
 from hpctrain.launch.slurm.snapshot import take_snapshot
+from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
 from hpctrain.run.reporters.exports import check_installed
@@ -162,10 +163,7 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     check(batch, job.run, job.parallel.model_copy(update={"data": 0}))  # the script may set further axes
     has_this_python = not (batch.container or site.modules or site.setup)
     script.check(has_this_python=has_this_python)
-    if job.checkpoint.key_file:  # a command or a variable may only exist in the job
-        from hpctrain.launch.user_key import keyring_of
-
-        _ = keyring_of(job.checkpoint).source.key
+    checked_keyring(job.checkpoint)
     check_installed(job.run.metrics_to if has_this_python else ())
     return batch
 

@@ -28,6 +28,14 @@ def keyring_of(settings: Checkpoint) -> Keyring:
     return Keyring(key_source(settings.key_file, settings.key_command), settings.is_encrypted)
 
 
+def checked_keyring(settings: Checkpoint) -> Keyring:
+    """The same before a job starts. Raises InputError if its key file cannot be used."""
+    keyring = keyring_of(settings)
+    if settings.key_file:  # a command or a variable may only exist in the job
+        _ = keyring.source.key
+    return keyring
+
+
 def open_encrypted(folder: str | Path, *, key_file: str | Path = "", key_command: str = "") -> EncryptedFolder:
     """A folder of `hpctrain encrypt`, for your own Dataset: `names` lists its files, and `open(name)` reads one.
 

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from hpctrain.data.open import sample_shape
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.job.settings import Job
-from hpctrain.launch.user_key import keyring_of
+from hpctrain.launch.user_key import checked_keyring
 from hpctrain.models.build import check_shape
 from hpctrain.models.factory import check_factory
 from hpctrain.parallel.plan import Plan, check_schedule, micro_batches_of
@@ -31,9 +31,7 @@ def check_files(job: Job, world_size: int, num_nodes: int = 1) -> None:
         check_schedule(job.parallel, stages, micro_batches_of(job.parallel, stages))
     if job.parallel.strategy == "auto":
         Candidates(job, world_size, world_size).on_its_mesh()
-    keyring = keyring_of(job.checkpoint)
-    if job.checkpoint.key_file:  # a command or a variable may only exist in the job
-        _ = keyring.source.key
+    keyring = checked_keyring(job.checkpoint)
     if job.has_task:  # only the task knows its data
         return
     with keyring.in_use():
