@@ -179,6 +179,11 @@ class RunDir:
         return self.environment, self.preparation, self.begin, self.metrics, self.summary, self.restarts
 
     @property
+    def logs(self) -> Path:
+        """The folder of logs, flight records and reports of stalls."""
+        return self.path / "logs"
+
+    @property
     def steps(self) -> Path:
         """Seconds of the last steps: for each section of a step an array (steps, ranks)."""
         return self.path / "steps.npz"
@@ -242,15 +247,15 @@ class RunDir:
 
     def rank_log(self, rank: int) -> Path:
         """The log of one rank, with the traceback of its failure."""
-        return self.path / "logs" / f"rank-{rank:04d}.log"
+        return self.logs / f"rank-{rank:04d}.log"
 
     def flight(self, rank: int) -> Path:
         """The flight record of one rank."""
-        return self.path / "logs" / f"rank-{rank:04d}.flight"
+        return self.logs / f"rank-{rank:04d}.flight"
 
     def node_flights(self, node: int) -> Path:
         """The copy of the flight records of a node, in place of those of its ranks."""
-        return self.path / "logs" / f"node-{node:04d}.flight"
+        return self.logs / f"node-{node:04d}.flight"
 
     def remove_flights(self) -> None:
         """Those of an earlier start, which may have had other ranks. Only the holder of the lock."""
@@ -265,7 +270,7 @@ class RunDir:
     @property
     def stalls(self) -> Path:
         """The reports of stalls."""
-        return self.path / "logs" / "stalls.txt"
+        return self.logs / "stalls.txt"
 
 
 def _new(folder: Path, now: datetime, access: Access) -> Path:

@@ -127,7 +127,7 @@ def _storage(plan: StudyPlan, run: FinishedRun, data: FileCount | None) -> Stora
         saves.every_steps,
         60 * saves.every_minutes,
         metrics_bytes=total_bytes(run.run_dir.metrics),
-        rank_bytes=total_bytes(run.run_dir.path / "logs") + total_bytes(run.run_dir.steps),
+        rank_bytes=total_bytes(run.run_dir.logs) + total_bytes(run.run_dir.steps),
     )
 
 
