@@ -7,8 +7,9 @@ mean and deviation. It does not depend on location and format of the files, or o
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import isclose, prod
-from operator import or_
+from operator import add, or_
 from typing import Any
 from zlib import crc32
 
@@ -17,9 +18,11 @@ import numpy as np
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.rows import Rows, positions_in
 from hpctrain.data.share import Share
+from hpctrain.data.targets import Targets
 from hpctrain.layout.rank_group import RankGroup
 
 _NUM_SAMPLES = 16
+_NUM_LOADED_SAMPLES = 4096  # of test data that are in memory in any case
 _VALUES_PER_READ = 1 << 20  # larger samples are read one by one, so that the check does not set the peak memory
 _ROUNDING = 1e-9  # relative tolerance for sums, because order and processor change the last bits
 
@@ -50,6 +53,30 @@ def fingerprint(share: Share, rows: Rows, prepare: Preparation, ranks: RankGroup
         "mean and deviation": float(_sums(np.concatenate(common)[None])[0]) if common else 0.0,
         "samples": [samples[row] for row in looked_at.tolist()],
     }
+
+
+def held_out_digest(share: Share, rows: Rows, targets: Targets, ranks: RankGroup) -> str:
+    """A digest of the test samples in these rows: their number, and a checksum of some of them. All ranks.
+
+    It uses the values before normalisation, because mean and deviation depend on the ranks in their last bits.
+    """
+    if not len(rows):
+        return ""
+    num_samples = _NUM_SAMPLES if share.source.random_access else _NUM_LOADED_SAMPLES
+    looked_at = rows[np.unique(np.linspace(0, len(rows) - 1, num_samples, dtype=np.int64))]
+    local_rows = share.rows[positions_in(share.rows, looked_at)[:]]
+    unscaled = replace(targets, units=None, dtype=np.dtype(np.float64))
+    per_read = max(1, _VALUES_PER_READ // max(1, prod(share.source.input_shape)))
+
+    def sum_of_checksums() -> int:
+        total = 0
+        for start in range(0, len(local_rows), per_read):
+            inputs, labels = share.read(local_rows[start : start + per_read])
+            for sample, target in zip(inputs, unscaled.encode(labels), strict=True):
+                total += crc32(target.tobytes(), crc32(sample.astype(np.float64).tobytes()))
+        return total
+
+    return f"{len(rows)}-{ranks.merged(sum_of_checksums, add):x}"
 
 
 def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

@@ -13,7 +13,7 @@ import numpy as np
 
 from hpctrain.data.clean import TARGET
 from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, PreparedReader
-from hpctrain.data.fingerprint import fingerprint
+from hpctrain.data.fingerprint import fingerprint, held_out_digest
 from hpctrain.data.held_memory import check_memory
 from hpctrain.data.order import SampleOrder
 from hpctrain.data.preparation_file import to_arrays
@@ -55,6 +55,7 @@ class OpenedData:
         report: messages for the user, one per line: missing values, removed samples, slow formats.
         preparation: the content of preparation.npz; see `preparation_file`.
         fingerprint: of the training samples; see `hpctrain.data.fingerprint`.
+        test_fingerprint: a digest of the test samples; empty if there are none.
     """
 
     train: Dataset
@@ -63,6 +64,7 @@ class OpenedData:
     report: tuple[str, ...]
     preparation: Mapping[str, np.ndarray] = field(default_factory=dict)
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
+    test_fingerprint: str = ""
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -136,7 +138,9 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
-    return OpenedData(train_set, test_set, summary, report, arrays, fingerprint(main.share, train_rows, prepare, ranks))
+    train_fingerprint = fingerprint(main.share, train_rows, prepare, ranks)
+    test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
+    return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint)
 
 
 def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "auto") -> tuple[int, ...]:

@@ -103,7 +103,7 @@ class CausalLM(TextTask):
             self.report.append(f"{train.num_cut:,} records are longer than data.max_tokens, and are cut")
         if train.num_dropped and not packed:
             self.report.append(f"{train.num_dropped:,} records are left out: they have no token to predict in them")
-        return self._split(train, test)
+        return self._split(train, test, corpora[1].checksum)
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         text = self._data.text or next((name for name in ("text", "messages", "prompt") if name in first), "text")

@@ -73,13 +73,16 @@ class ImageClassification(Classifier):
         share_data_keys((data.path, data.test_path), ranks)
         root, test_root = ranks.each(lambda: (place_of(data.path), place_of(data.test_path or data.path)))
         train, labels, checksum = ranks.once(lambda: _listed(root))
-        test, test_labels, _ = ranks.once(lambda: _listed(test_root)) if data.test_path else (train, labels, 0)
+        test, test_labels, test_checksum = train, labels, checksum
+        if data.test_path:
+            test, test_labels, test_checksum = ranks.once(lambda: _listed(test_root))
         numbers = self._number_classes(labels, test_labels)
         self.fingerprint["names or sizes of the images"] = checksum
         processor = self.preprocessor
         return self._split(
             LabelledImages(root, train, numbers, processor, data.augment),
             LabelledImages(test_root, test, numbers, processor, "none"),
+            test_checksum,
         )
 
 

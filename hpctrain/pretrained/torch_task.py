@@ -30,7 +30,7 @@ class PretrainedTask(Task):
     """All ranks create it, and call `datasets`, together.
 
     Attributes:
-        fingerprint, report: see `TrainingData`; `datasets` fills them.
+        fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
         replaced_config: the entries of the model's config that have other values in training.
     """
 
@@ -45,6 +45,7 @@ class PretrainedTask(Task):
         ranks.each(lambda: check_installed(lora=bool(model.lora)))
         self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images)
         self.fingerprint: dict[str, int] = {}
+        self.test_fingerprint = ""
         self.report: list[str] = []
         self.replaced_config: dict[str, Any] = {}
         self.config = ranks.each(self._config)
@@ -83,9 +84,9 @@ class PretrainedTask(Task):
                 setattr(config, name, value)
         return config
 
-    def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int]]:
-        """Their name, and report and fingerprint of `TrainingData`. After `datasets`."""
-        return self._data.path or self._data.source, (*self.report,), self.fingerprint
+    def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
+        """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
+        return self._data.path or self._data.source, (*self.report,), self.fingerprint, self.test_fingerprint
 
     def model(self) -> torch.nn.Module:
         """With all its weights."""
@@ -161,16 +162,21 @@ class PretrainedTask(Task):
                 layer.eval()  # an adapter does not hold their statistics
         return adapted
 
-    def _split(self, train: Any, test: Any) -> tuple[Any, Any]:
-        """Hold out `data.test_fraction` of `train`, as `test` has them, unless there is a `data.test_path`."""
+    def _split(self, train: Any, test: Any, test_checksum: int) -> tuple[Any, Any]:
+        """Hold out `data.test_fraction` of `train`, as `test` has them, unless there is a `data.test_path`.
+
+        `test_checksum`: of the content of `test`.
+        """
         if not len(train) or not len(test):
             path = self._data.test_path if len(train) else self._data.path
             raise DataError(f"{path} has no samples{''.join(f'; {line}' for line in self.report)}")
         if self._data.test_path:
+            self.test_fingerprint = f"{len(test)}-{test_checksum:x}"
             return train, test
         fraction, seed = self._data.test_fraction, self._data.split_seed
         if not (num_test := num_held_out(len(train), fraction)):
             return train, None
+        self.test_fingerprint = f"{num_test}-{test_checksum:x}-{seed}"
         rows: tuple[Any, Any]
         if is_sorted(len(train), self._data.order):
             order = np.random.default_rng(seed).permutation(len(train))

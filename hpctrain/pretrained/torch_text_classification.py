@@ -57,7 +57,7 @@ class TextClassification(TextTask, Classifier):
         are_full = (ends[rows] - np.where(rows > 0, ends[rows - 1], 0) == self.max_tokens for rows in own)
         if num_full := sum(ranks.gather(sum(int(is_full.sum()) for is_full in are_full))):
             self.report.append(f"{num_full:,} texts reach data.max_tokens={self.max_tokens}, where they are cut")
-        return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers))
+        return self._split(LabelledTexts(train, numbers), LabelledTexts(test, numbers), test.checksum)
 
     def _encode(self, records: list[CorpusRecord], first: Sequence[str]) -> tuple[list[Any], list[str]]:
         text = self._data.text or "text"

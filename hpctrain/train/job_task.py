@@ -48,6 +48,10 @@ class TrainingData(Protocol):
     def fingerprint(self) -> Mapping[str, Any]:
         """Of the training samples."""
 
+    @property
+    def test_fingerprint(self) -> str:
+        """A digest of the held-out data, which depends neither on the ranks nor on paths; empty if there are none."""
+
 
 @dataclass(frozen=True)
 class TaskOnRank:

@@ -28,6 +28,7 @@ class TaskData:
     report: tuple[str, ...] = ()
     preparation: Mapping[str, np.ndarray] = field(default_factory=dict)
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
+    test_fingerprint: str = ""
 
     @classmethod
     def of(cls, task: Task, *, seed: int, rank: int, workers: int, prefetch: int) -> TaskData:
@@ -53,6 +54,7 @@ class TaskData:
             raise DataError(f"the training data of the task {type(task).__name__} have no samples")
         summary = f"{type(found[0]).__name__}: {train.amount} training and {test.amount if test else 0} test samples"
         if (described := getattr(task, "describe_data", None)) is not None:  # the tasks of task.kind
-            name, report, fingerprint = described()
-            return cls(task, train, test or None, f"{name}:{summary.partition(':')[2]}", report, {}, fingerprint)
+            name, report, fingerprint, test_fingerprint = described()
+            summary = f"{name}:{summary.partition(':')[2]}"
+            return cls(task, train, test or None, summary, report, {}, fingerprint, test_fingerprint)
         return cls(task, train, test or None, summary)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -36,6 +37,7 @@ from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.task import Callback, Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
 from hpctrain.train.tasks.torch_task_data import TaskData
+from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
 from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
@@ -67,6 +69,8 @@ class UserTask:
                     f"datasets() must return all data on every rank, but rank 0 has {summaries[0]}, and rank {rank} "
                     f"has {summary}"
                 )
+        if data.test and not data.test_fingerprint:
+            data = replace(data, test_fingerprint=self._ranks.once(partial(samples_digest, data.test)))
         self._data = data  # type: ignore[assignment]
         return data
 

@@ -73,3 +73,13 @@ def test_large_samples_are_read_one_by_one(
     monkeypatch.setattr(fingerprints, "_sums", lambda samples: counts.append(len(samples)) or sums(samples))
     assert differences(expected, fingerprint(path)) == []
     assert set(counts) == {1}
+
+
+def test_held_out_data_have_their_own_digest(open_ranks: Callable, tmp_path: Path) -> None:
+    def digests(size: int, name: str, rows: list[tuple[Any, ...]]) -> set[str]:
+        paths = {"path": write(tmp_path / "a.csv", ROWS), "test_path": write(tmp_path / name, rows)}
+        return {opened.test_fingerprint for opened in open_ranks(size, "float32", source="csv", **paths)}
+
+    expected = digests(1, "b.csv", ROWS)
+    assert digests(3, "moved.csv", ROWS) == expected
+    assert digests(1, "b.csv", [ROWS[0], (*ROWS[1][:2], "a"), *ROWS[2:]]) != expected
