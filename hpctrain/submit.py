@@ -6,6 +6,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.settings import Job
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.follow import follow, screen_for
+from hpctrain.launch.slurm.job_text import text_for_script
 from hpctrain.launch.slurm.resources import (
     SlurmResources,
     check,
@@ -54,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         own, user_script = split_script(sys.argv[1:] if arguments is None else arguments)
         given = _parser().parse_intermixed_args(own)
         site = site_of(given)
-        batch = _batch(given, site, user_script)
+        batch = _with_job_text(_batch(given, site, user_script))
         script = render(batch, site)
         say(script, end="")
         _warn(early_signal_warning(batch))
@@ -166,6 +168,19 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
     checked_keyring(job.checkpoint)
     check_installed(job.run.metrics_to if has_this_python else ())
     return batch
+
+
+def _with_job_text(batch: SlurmResources) -> SlurmResources:
+    if not batch.job or batch.snapshot:  # a snapshot has a copy of the file
+        return batch
+    try:
+        return replace(batch, job_text=text_for_script(batch.job))
+    except InputError as reason:
+        _warn(
+            f"the batch script has no copy of {batch.job}: {reason}. Each start reads the file, so leave it unchanged "
+            "until the job has ended, or use --snapshot"
+        )
+        return batch
 
 
 def _ask_as_ranks_do(job: Job, batch: SlurmResources, site: Site) -> None:

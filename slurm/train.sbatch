@@ -26,6 +26,8 @@ ask_to_stop() {
 export SLURM_EXPORT_ENV=ALL
 unset SLURM_CLUSTERS
 
+unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
+
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
 # setting is the number of the element.
 job_dir=runs/$SLURM_JOB_NAME/slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}

@@ -25,6 +25,7 @@ class SlurmResources:
 
     name: str = "hpctrain"
     job: str = ""  # path of the job file
+    job_text: str | None = None  # its content at submission; None: the file is read at each start
     overrides: tuple[str, ...] = ()  # section.key=value
     nodes: int = 0
     ranks_per_node: int = 0

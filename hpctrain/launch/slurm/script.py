@@ -99,7 +99,7 @@ def render(batch: SlurmResources, site: Site) -> str:
         "SPARES": [spares] if batch.spare_nodes else [],
         "DIRECTIVES": directives(batch, site),
         "ENVIRONMENT": _paragraph(environment(batch, site)),
-        "ARGUMENTS": _paragraph(_arguments(batch)),
+        "ARGUMENTS": _paragraph([*_job_text(batch), *_arguments(batch)]),
         "SNAPSHOT": _snapshot(batch, site) if batch.snapshot else [],
     }
     filled = {
@@ -229,6 +229,17 @@ def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
         yield _SHORT_ADDRESSES.format(mpichversion=mpichversion)
         if not batch.container:  # which would not see the library
             yield _PMI_LIBRARY
+
+
+def _job_text(batch: SlurmResources) -> Iterator[str]:
+    if batch.job_text is None:
+        yield "unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted"
+        return
+    yield "# The job file as it was when this script was written. Without the variable, each start reads the file."
+    yield "job_lines=("
+    yield from (f"    {quoted(line)}" for line in batch.job_text.removesuffix("\n").split("\n"))
+    yield ")"
+    yield r"""printf -v HPCTRAIN_JOB_TEXT '%s\n' "${job_lines[@]}" && export HPCTRAIN_JOB_TEXT"""
 
 
 def _arguments(batch: SlurmResources) -> Iterator[str]:

@@ -206,3 +206,20 @@ def test_no_environment_variable_gets_into_the_script(
     monkeypatch.setenv("WANDB_API_KEY", "hush")
     assert main(["--dry-run"]) == 0
     assert "hush" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("comment", "reason"),
+    [
+        ('tokenizer = "marker", max_tokens = 3', ""),
+        ('path = "https://ada:marker@example.org/a.csv"', "line 3 may contain credentials"),
+        ('options = { api_key = "marker" }', "line 3 may contain credentials"),
+        pytest.param("marker " * 5000, "bytes, more than 32768", id="long"),
+    ],
+)
+def test_the_script_holds_the_job_file_or_says_why_not(slurm, capsys, comment, reason):
+    Path("job.toml").write_text(f'[model]\nengine = "numpy"\n# {comment}\n')
+    assert main(["job.toml"]) == 0
+    shown, notes = capsys.readouterr()
+    assert ("marker" in Path("script").read_text() + shown + notes) == (not reason)
+    assert reason in notes

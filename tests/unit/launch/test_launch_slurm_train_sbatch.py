@@ -234,3 +234,14 @@ def test_a_script_gets_its_arguments_as_text(cluster: Cluster) -> None:
     cluster.render(SlurmResources(script=UserScript("rain.py", arguments)))
     assert cluster.run("", "run.seed=%a", SLURM_ARRAY_JOB_ID="12", SLURM_ARRAY_TASK_ID="3") == 0
     assert cluster.called[8:] == ["run.seed=3", "run.dir=runs/job/slurm-12/3", "--", "python", "rain.py", *arguments]
+
+
+@pytest.mark.parametrize(
+    "text", [None, "\n", "#SBATCH --wait\n[a]\n\tb = 'é \"$(touch no)\" \\n %s %a' # @RUNS@\n)\n\n"]
+)
+def test_the_supervisor_gets_the_text_of_this_job_file_and_no_other(cluster: Cluster, text: str | None) -> None:
+    cluster.render(SlurmResources(job="deleted.toml", job_text=text))
+    assert "\n#SBATCH --wait" not in cluster.script.read_text()
+    assert cluster.run('printf %s "${HPCTRAIN_JOB_TEXT-None}" >seen', HPCTRAIN_JOB_TEXT="of another job") == 0
+    assert (cluster.folder / "seen").read_text() == str(text)
+    assert "deleted.toml" in cluster.called

@@ -48,6 +48,7 @@ for library in "$slurm_root"/{lib64,lib,lib/*-linux-gnu}/{,slurm/,slurmpmi/}libp
     [ -z "$I_MPI_PMI_LIBRARY" ] && [ -e "$library" ] && export I_MPI_PMI_LIBRARY=$library
 done
 
+unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- jobs/digits_cnn.toml "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a

@@ -31,6 +31,7 @@ ask_to_stop() {
 export SLURM_EXPORT_ENV=ALL
 unset SLURM_CLUSTERS
 
+unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- jobs/digits_cnn.toml run.device=cuda "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a

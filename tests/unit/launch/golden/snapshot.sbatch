@@ -31,6 +31,7 @@ export PATH=/home/ada/.venv/bin:$PATH # the Python that has checked this job, an
 export SLURM_EXPORT_ENV=ALL
 unset SLURM_CLUSTERS
 
+unset HPCTRAIN_JOB_TEXT # of another job, from which this one may have been submitted
 set -- run.name=a "$@"
 
 # The directory of this job, the same after each restart. The elements of an array have their own below it, and %a in a
