@@ -63,16 +63,25 @@ def _rotate(path: Path, old_file: str, new: KeySource, backup: str) -> None:
         _wrap_again(path, old_file, new)
         return
     with hold(run_dir.path, "stop it before you rotate its key"):
-        _wrap_again(run_dir.checkpoints, old_file, new)
-        record = read_json_object(run_dir.job) or {}
-        if isinstance(settings := record.get("checkpoint"), dict):
-            settings.update(encryption=True, key_file=new.file, key_command=new.command)
-            mode = run_dir.job.stat().st_mode
-            write_json(run_dir.job, record)
-            run_dir.job.chmod(mode)
-            backup = backup or settings.get("backup", "")
-        if backup:
+        recorded_backup = _rotate_run(run_dir, old_file, new)
+        if backup := backup or recorded_backup:
             replace_wrapped_key(backup, run_dir)
+
+
+def _rotate_run(run_dir: RunDir, old_file: str, new: KeySource) -> str:
+    """With the runs that are set aside in it. Returns its checkpoint.backup."""
+    for aside in run_dir.set_aside_runs():
+        if (aside.checkpoints / WRAPPED_KEY).exists():
+            _rotate_run(aside, old_file, new)
+    _wrap_again(run_dir.checkpoints, old_file, new)
+    record = read_json_object(run_dir.job) or {}
+    if not isinstance(settings := record.get("checkpoint"), dict):
+        return ""
+    settings.update(encryption=True, key_file=new.file, key_command=new.command)
+    mode = run_dir.job.stat().st_mode
+    write_json(run_dir.job, record)
+    run_dir.job.chmod(mode)
+    return str(settings.get("backup", ""))
 
 
 def _wrap_again(folder: Path, old_file: str, new: KeySource) -> None:

@@ -58,12 +58,12 @@ def _start(words: Sequence[str], size: int) -> int:
 
 def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:
     from hpctrain.job.command_line import parse
-    from hpctrain.run_dir.continued_job import load_continued
+    from hpctrain.start.load import load_continued
     from hpctrain.train.imports import imports_of_job
 
     try:
         request = parse(arguments)
-        job = load_continued(request.job, request.overrides, size).job
+        job = load_continued(request.job, request.overrides, size, asks_backup=False).job
     except HpctrainError:  # the ranks will refuse it
         return []
     return [] if request.help or request.version else imports_of_job(job.run, job.model.engine)

@@ -33,8 +33,8 @@ from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.load import load_continued
 
 _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:

@@ -8,6 +8,7 @@ import json
 import math
 import os
 import resource
+import shutil
 import socket
 import stat
 from collections.abc import Iterator, Mapping
@@ -49,6 +50,14 @@ def write_whole(path: Path, content: bytes) -> None:
             file.write(content)
     except OSError as error:
         raise HpctrainError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def link_or_copy(source: Path | str, target: Path | str) -> None:
+    """A second name for a file that never changes. Raises OSError."""
+    try:
+        os.link(source, target)
+    except OSError:  # not every file system has hard links
+        shutil.copyfile(source, target)
 
 
 def why_not_written(error: OSError, path: Path) -> str:
@@ -125,14 +134,19 @@ def _existing_folder(path: Path) -> Path:
 
 def write_json(path: Path, value: Any) -> None:
     """Write `value` as JSON, as `write_whole` does; NaN and infinity become null."""
-    write_whole(path, f"{json.dumps(finite(value), indent=2)}\n".encode())
+    write_whole(path, json_bytes(value))
+
+
+def json_bytes(value: Any) -> bytes:
+    """What `write_json` writes."""
+    return f"{json.dumps(finite(value), indent=2)}\n".encode()
 
 
 def read_json_object(path: Path) -> dict[str, Any] | None:
     """The content of a file that may not be there yet; None if it cannot be read as a JSON object."""
     try:
         content = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except (OSError, ValueError, RecursionError):
         return None
     return content if isinstance(content, dict) else None
 

@@ -79,7 +79,7 @@ def _settings(way: str) -> list[str]:
 def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:
     """What one run has taken and measured. All ranks."""
     from hpctrain.job.load import load_job
-    from hpctrain.run_dir.continued_job import LoadedJob
+    from hpctrain.start.load import LoadedJob
     from hpctrain.train.forecast.strategy_candidates import in_words
     from hpctrain.train.run import run_job, run_of
 

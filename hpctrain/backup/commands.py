@@ -1,4 +1,4 @@
-"""`hpctrain checkpoint prune` and `restore`, which may run beside a job."""
+"""`hpctrain checkpoint prune`, which may run beside a job, and the backup's part of `hpctrain key rotate`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.access import Access
-from hpctrain.backup.identity import BackupIdentity, all_folders
+from hpctrain.backup.find import find_backup
+from hpctrain.backup.identity import BackupIdentity
 from hpctrain.backup.index import write_index
-from hpctrain.backup.restore import backup_in, find_backup, is_backup_of, restore, searching
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import kept_names
@@ -20,8 +19,6 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
 from hpctrain.job.record import read_record
-from hpctrain.job.settings import Run
-from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.printable import say
 from hpctrain.run_dir.run_dir import RunDir
@@ -46,7 +43,7 @@ def prune_run(path: Path, keep: int, *, is_dry_run: bool, key_file: str = "") ->
             except (CheckpointError, AuthenticationError) as error:
                 say(f"not counted: {error}")
         elif name in kept_names(folder.path):
-            say(f"kept {name}, the best")
+            say(f"kept {name}, the best or marked")
         elif is_dry_run:
             say(f"would remove {name}")
         else:
@@ -76,21 +73,3 @@ def replace_wrapped_key(place: str, run_dir: RunDir) -> None:
     except (OSError, HpctrainError) as error:
         raise CheckpointError(f"the backup still needs the old key, until you repeat this command: {error}") from None
     say(f"so is its backup {found}" if found else "it has no backup of its own there: others still need the old key")
-
-
-def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
-    """Restore the run directory `path` from its own backup, or from that in `folder`. Raises HpctrainError."""
-    store, run_dir = BackupStore(place.removeprefix("file://")), RunDir(path)
-    with searching(store):
-        found = backup_in(store, folder.strip("/")) if folder else find_backup(store, run_dir)
-        if found is None:
-            others = [other for other in all_folders(store) if backup_in(store, other)]
-            advice = f": choose one with --run: {', '.join(others)}" if others else ", nor of any other run"
-            raise InputError(f"{store.shown} has no backup of {folder or path}{advice}")
-    access = read_record(run_dir.job, found.index.job).access if found.index.job else Access()
-    RunDir.open(Run.model_validate({"dir": str(path), "private": access.private, "group": access.group}))
-    with access.umask(path), hold(path, "restore into another directory, with --run"):
-        if run_dir.has_checkpoint and not is_backup_of(found, run_dir):
-            raise InputError(f"{path} holds checkpoints of another run than {found}: restore into a new directory")
-        for note in restore(found, run_dir, step):
-            say(note)

@@ -2,7 +2,8 @@
 
 The folder of /data/runs/rain/first is rain-HASH/first.TIME.RANDOM, with the hash of /data/runs/rain: so the path alone
 finds it after the directory is lost. Only the directory that drew the name writes there. One that was copied, moved or
-restored draws another, because the original may still be training.
+restored draws another, because the original may still be training. So does a run that goes back, or has lost files
+that it cannot restore: its copies must not replace those that it no longer has.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from hpctrain.backup.store import BackupStore
+from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.whole_file import read_json_object, write_json
 
@@ -30,26 +32,40 @@ class BackupIdentity:
 
     Attributes:
         folder: in the store.
-        restored_from: see `BackupIndex`.
+        restored_from, shared_step: see `BackupIndex`.
         place: the store that has last accepted the run, without credentials; empty if none has.
     """
 
     folder: str
     restored_from: str = ""
     place: str = ""
+    shared_step: int | None = None
 
     @classmethod
-    def draw(cls, run_dir: RunDir, restored_from: str = "") -> BackupIdentity:
+    def draw(cls, run_dir: RunDir, restored_from: str = "", shared_step: int | None = None) -> BackupIdentity:
         """A new one."""
-        return cls(f"{_prefix(run_dir)}{datetime.now(UTC):%Y%m%dT%H%M%S%f}.{secrets.token_hex(4)}", restored_from)
+        folder = f"{_prefix(run_dir)}{datetime.now(UTC):%Y%m%dT%H%M%S%f}.{secrets.token_hex(4)}"
+        return cls(folder, restored_from, "", shared_step)
 
     @classmethod
     def read(cls, run_dir: RunDir) -> BackupIdentity | None:
-        """None if there is none, or that of a directory elsewhere."""
+        """None if there is none. A directory that was copied or moved gets a `successor`."""
         content = read_json_object(run_dir.backup) or {}
-        found = cls(*(str(content.get(key, "")) for key in ("folder", "restored_from", "place")))
-        is_valid = content.get("format") == FORMAT and _RUN_FOLDER.fullmatch(found.folder.partition("/")[2])
-        return found if is_valid and found.folder.startswith(_prefix(run_dir)) else None
+        folder, restored_from, place = (str(content.get(key, "")) for key in ("folder", "restored_from", "place"))
+        if content.get("format") != FORMAT or not _RUN_FOLDER.fullmatch(folder.partition("/")[2]):
+            return None
+        shared_step = content.get("shared_step")
+        written = cls(folder, restored_from, place, shared_step if isinstance(shared_step, int) else None)
+        if folder.startswith(_prefix(run_dir)):
+            return written
+        run = RunIdentity.read(run_dir)
+        return written.successor(run_dir, run.saved_step) if run else None
+
+    def successor(self, run_dir: RunDir, step: int) -> BackupIdentity:
+        """A new folder for a run that shares the copies in this one up to `step`."""
+        if self.place:
+            return self.draw(run_dir, self.folder, step)
+        return self.draw(run_dir, self.restored_from, step if self.shared_step is None else min(step, self.shared_step))
 
     def write(self, run_dir: RunDir) -> None:
         """Raises HpctrainError."""
@@ -62,9 +78,16 @@ def folders_of(store: BackupStore, run_dir: RunDir) -> list[str]:
     return [folder for folder in _newest_first(store, prefix.partition("/")[0]) if folder.startswith(prefix)]
 
 
-def folders_of_job(store: BackupStore, parent: Path) -> list[str]:
-    """Those of the run directories in `parent` that are named after their time, newest first."""
-    return [folder for folder in _newest_first(store, _parent_folder(parent.resolve())) if re.search(r"/\d", folder)]
+def directories_in(store: BackupStore, parent: Path) -> set[str]:
+    """The names of the run directories in `parent` that have a folder, if they are plain ones."""
+    folders = _newest_first(store, _parent_folder(parent.resolve()))
+    return {folder.partition("/")[2].partition(".")[0] for folder in folders}
+
+
+def leave_folder(run_dir: RunDir, step: int) -> None:
+    """From now on the run has another folder, if it has had one; they share the copies up to `step`."""
+    if known := BackupIdentity.read(run_dir):
+        known.successor(run_dir, step).write(run_dir)
 
 
 def all_folders(store: BackupStore) -> list[str]:

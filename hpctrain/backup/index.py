@@ -20,7 +20,8 @@ from typing import Any
 from hpctrain.backup.store import BackupStore
 from hpctrain.errors import CheckpointError, SettingsError
 
-FORMAT = 1
+FORMAT = 2
+"""Format 2 adds `identity` and `shared_step`."""
 NAMES = ("index.json", "index-spare.json")
 COPY_FOLDER = re.compile(r"(step-\d{8,}|run)\.[0-9a-f]{8}")
 
@@ -41,6 +42,11 @@ class BackupCopy:
         """That of the checkpoint."""
         return self.folder.partition(".")[0]
 
+    @property
+    def step(self) -> int:
+        """That of the checkpoint."""
+        return int(self.name.removeprefix("step-"))
+
 
 @dataclass(frozen=True)
 class BackupIndex:
@@ -48,10 +54,11 @@ class BackupIndex:
 
     Attributes:
         restored_from: the folder that stands for this one until it has a checkpoint.
+        shared_step: the last step of that folder that is of this run's history; None: all are.
         checkpoints: newest first.
         run_files: those that a run can be continued without.
-        job, best: the texts of job.json and best.json; empty if there is none.
-        best_names: the checkpoints that best.json names.
+        job, best, identity: the texts of job.json, best.json and identity.json; empty if there is none.
+        best_names: the checkpoints that retention leaves alone.
         wrapped_key: the text of wrapped-key.json; only the index of an encrypted run has it.
     """
 
@@ -62,6 +69,8 @@ class BackupIndex:
     best: str = ""
     best_names: list[str] = field(default_factory=list)
     wrapped_key: str = ""
+    identity: str = ""
+    shared_step: int | None = None
 
 
 def write_index(store: BackupStore, folder: str, index: BackupIndex) -> None:
@@ -82,11 +91,13 @@ def read_index(store: BackupStore, folder: str) -> BackupIndex | None:
             content = json.loads(store.read(f"{folder}/{name}"))
             if content.pop("checksum") != _checksum(content):
                 raise ValueError
-            if (version := content.pop("format")) != FORMAT:
+            if (version := content.pop("format")) not in range(1, FORMAT + 1):
                 raise SettingsError(
                     f"{store.shown}/{folder}/{name} has format {version!r}, but this version of hpctrain reads {FORMAT}"
                 )
             content["checkpoints"] = [BackupCopy(**copy) for copy in content["checkpoints"]]
+            if any(copy.name == "run" for copy in content["checkpoints"]):
+                raise ValueError
             content["run_files"] = content["run_files"] and BackupCopy(**content["run_files"])
             return BackupIndex(**content)
         except FileNotFoundError:

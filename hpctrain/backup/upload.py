@@ -1,4 +1,7 @@
-"""`Uploader`: brings the backup of a run up to date with its directory."""
+"""`Uploader`: brings the backup of a run up to date with its directory.
+
+It never follows a loss: what the directory lacks stays in the backup as it is.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.whole_file import link_or_copy
 
 _PINS = ".backup-"
 
@@ -33,9 +37,10 @@ class Uploader:
     ) -> None:
         self.store, self.run_dir, self.identity = store, run_dir, identity
         self._keep, self._warn = keep, warn
+        self._storage = Folder(run_dir.checkpoints, run_dir.key, heads={})
 
     def register(self) -> None:
-        """Show that the store can be written and read, and note that in the run directory."""
+        """Create the folder of the run, and note that in the run directory."""
         write_index(self.store, self.identity.folder, self._index())
         self.identity = replace(self.identity, place=self.store.shown)
         self.identity.write(self.run_dir)
@@ -54,35 +59,61 @@ class Uploader:
         if index.checkpoints:  # without, the others may be all that a lost index has left
             self._remove_others(index)
         with TemporaryDirectory(prefix=_PINS, dir=run_dir.path, ignore_cleanup_errors=True) as pins:
-            best_text = _text(run_dir.checkpoints / best.NAME)
+            best_text = _text(run_dir.checkpoints / best.NAME) or index.best
             if best_text:
                 Path(pins, best.NAME).write_text(best_text, "utf-8")
-            best_names = sorted(best.kept_names(Path(pins)))
+            best_names = sorted(best.kept_names(Path(pins)) | best.kept_names(run_dir.checkpoints))
             copies = self._copy_checkpoints(Folder(Path(pins), run_dir.key), best_names, index.checkpoints)
-        if not copies:
-            return ""
-        kept = [copy for place, copy in enumerate(copies) if place < self._keep or copy.name in best_names]
-        run_files = self._upload("run", filter(Path.is_file, run_dir.backed_up))
-        wrapped_key = _text(run_dir.checkpoints / WRAPPED_KEY) or index.wrapped_key
-        index = BackupIndex("", kept, run_files, _text(run_dir.job) or index.job, best_text, best_names, wrapped_key)
+            if not copies:
+                return ""
+            run_files = self._upload("run", self._run_files(index.run_files, Path(pins)))
+        kept = [
+            copy
+            for place, copy in enumerate(copies)
+            if place < self._keep or copy.name in best_names or copy.step > copies[0].step
+        ]
+        index = BackupIndex(
+            checkpoints=kept,
+            run_files=run_files,
+            job=_text(run_dir.job) or index.job,
+            best=best_text,
+            best_names=best_names,
+            wrapped_key=_text(run_dir.checkpoints / WRAPPED_KEY) or index.wrapped_key,
+            identity=_text(run_dir.identity) or index.identity,
+        )
         write_index(self.store, self.identity.folder, index)
         self._remove_others(index)
         with suppress(OSError):
             os.utime(run_dir.backup)  # scratch file systems purge files by their age
         return kept[0].name
 
+    def _run_files(self, earlier: BackupCopy | None, spare: Path) -> list[Path]:
+        """The files of the run directory; in `spare`, those that only the earlier copy has."""
+        paths = []
+        for path in self.run_dir.backed_up:
+            if path.is_file():
+                paths.append(path)
+            elif earlier and path.name in earlier.files:
+                with suppress(FileNotFoundError):
+                    file = f"{self.identity.folder}/{earlier.folder}/{path.name}"
+                    if self.store.download(file, spare / path.name) == earlier.files[path.name]:
+                        paths.append(spare / path.name)
+        return paths
+
     def _index(self) -> BackupIndex:
         try:
             if index := read_index(self.store, self.identity.folder):
                 return index
+            if self.identity.place == self.store.shown:
+                self._warn(f"the backup of this run in {self.store.shown} is gone, and made anew: is its disk mounted?")
         except CheckpointError as error:
             self._warn(f"{error}: the backup is made anew")
-        return BackupIndex(self.identity.restored_from)
+        return BackupIndex(self.identity.restored_from, shared_step=self.identity.shared_step)
 
     def _copy_checkpoints(self, pins: Folder, best_names: list[str], copies: list[BackupCopy]) -> list[BackupCopy]:
         """`copies` with the new ones, newest first."""
         pinned_best = [name for name in best_names if self._pin(name, pins)]
-        for name in manifest.newest_first(self.run_dir.storage):
+        for name in manifest.newest_first(self._storage):
             if (name in pinned_best or self._pin(name, pins)) and (copy := self._copy(name, pins, copies)):
                 if copy not in copies:
                     copies = [copy, *(other for other in copies if other.name != name)]
@@ -99,11 +130,7 @@ class Uploader:
         pins.location(name).mkdir(exist_ok=True)
         try:
             for file in self.run_dir.storage.sizes(name):
-                source, pin = self.run_dir.checkpoints / name / file, pins.location(name) / file
-                try:
-                    os.link(source, pin)
-                except OSError:  # not every file system has them
-                    shutil.copyfile(source, pin)
+                link_or_copy(self.run_dir.checkpoints / name / file, pins.location(name) / file)
         except FileNotFoundError:
             return False
         return True

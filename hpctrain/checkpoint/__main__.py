@@ -67,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     prune.add_argument("--keep", type=int, required=True, metavar="N", help="the newest N whole ones, and the best")
     prune.add_argument("--dry-run", action="store_true", help="only say what would be removed")
     restore.add_argument("--run", default="", metavar="FOLDER", help="in BACKUP; default: that of the last run in PATH")
-    restore.add_argument("--step", type=int, help="default: the newest whole copy")
+    restore.add_argument("--step", type=int, help="go back to it, and set later ones aside; default: the newest")
     arguments = sys.argv[1:] if arguments is None else arguments
     if len(arguments) == 1 and arguments[0][:1] != "-" and arguments[0] not in commands.choices:
         arguments = ["verify", *arguments]
@@ -82,7 +82,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _list(given: Namespace) -> int:
-    return _print_each(given, lambda checkpoint: None, "complete")
+    from hpctrain.run_dir.run_dir import RunDir
+
+    try:
+        return _print_each(given, lambda checkpoint: None, "complete")
+    finally:
+        for aside in RunDir(given.path).set_aside_runs():
+            if steps := [manifest.step_of(name) for name in sorted(aside.storage.names())]:
+                say(f"set aside in {aside.path}: step{'s' * (len(steps) > 1)} {', '.join(steps)}")
 
 
 def _verify(given: Namespace) -> int:
@@ -114,6 +121,8 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
+        if name == "run":  # copies of identity.json and job.json
+            continue
         is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
         say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
     rows = [
@@ -132,7 +141,7 @@ def _prune(given: Namespace) -> int:
 
 
 def _restore(given: Namespace) -> int:
-    from hpctrain.backup.commands import restore_run
+    from hpctrain.backup.restore_command import restore_run
 
     restore_run(given.backup, given.path, given.run, given.step)
     return 0

@@ -20,9 +20,9 @@ import secrets
 import shutil
 import stat
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from hpctrain.checkpoint.storage import NewFile
 from hpctrain.encryption.cipher import SecretKey
@@ -40,6 +40,7 @@ class Folder:
 
     path: Path
     key: SecretKey | None = None
+    heads: dict[str, Any] | None = field(default=None, compare=False)
 
     def location(self, name: str = "") -> Path:
         """The directory of a checkpoint."""
@@ -79,6 +80,8 @@ class Folder:
     def publish(self, draft: str, name: str) -> None:
         """Rename the directory."""
         final = self.path / name
+        if self.heads:
+            self.heads.pop(name, None)
         with _explaining(self.path):
             _sync_directory(Path(draft))
             if final.exists():

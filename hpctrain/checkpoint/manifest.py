@@ -171,7 +171,7 @@ def is_complete(storage: Storage, name: str) -> bool:
     """Whether no file of a checkpoint is missing or cut short. The manifest is only loaded if its head leaves doubt."""
     try:
         head, sizes = _head(storage, name), _sizes(storage, name)
-        if not head or head["bytes"] != sum(sizes.values()) - sizes.get(NAME, 0):
+        if not head or head["bytes"] + head["own_bytes"] != sum(sizes.values()):
             check_sizes(storage, name, load(storage, name))
     except CheckpointError:
         return False
@@ -199,15 +199,23 @@ def _sequence(storage: Storage, name: str) -> float:
 
 def _head(storage: Storage, name: str) -> dict[str, Any] | None:
     """The head of a manifest; None if the format is another, the head is damaged, or the file lacks its end."""
+    if storage.heads is None:
+        return _read_head(storage, name)
+    head = storage.heads[name] = storage.heads.get(name) or _read_head(storage, name)
+    return head
+
+
+def _read_head(storage: Storage, name: str) -> dict[str, Any] | None:
+    """With the size of the manifest, as "own_bytes"."""
     try:
         with storage.open(name, NAME) as opened:
             head: dict[str, Any] = json.loads(opened.read(_MOST_HEAD_BYTES).partition(b",\n")[0] + b"}")
-            opened.seek(-len(_END), os.SEEK_END)
+            own_bytes = opened.seek(-len(_END), os.SEEK_END) + len(_END)
             is_whole = opened.read() == _END and tuple(head) == _HEAD and head["format"] in (FORMAT, ENCRYPTED_FORMAT)
     except (OSError, ValueError):
         return None
     is_valid = is_whole and head.pop("head_checksum") == _checksum(head) and all(map(_is_count, head.values()))
-    return head if is_valid else None
+    return {**head, "own_bytes": own_bytes} if is_valid else None
 
 
 def _sizes(storage: Storage, name: str) -> dict[str, int]:

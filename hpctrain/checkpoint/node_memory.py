@@ -21,7 +21,7 @@ import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from itertools import chain
 from math import isnan, prod
@@ -40,7 +40,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.encryption.cipher import Context, SecretKey, encrypted_size
 from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.formatting import size
-from hpctrain.layout.shards import Slices, moved, overlap, whole
+from hpctrain.layout.shards import Shard, Slices, moved, overlap, whole
 
 FORMAT = 1
 _SLOTS = (0, 1)
@@ -82,7 +82,7 @@ class NodeSnapshots:
         identity = [step, self._count, self._launch, self._comm.size]
         slot = _SlotWriter(self._file(self._slot, self._comm.rank), len(self._node), _PartCipher(self._key, identity))
         for snapshot in snapshots:  # to the end also after a problem, because they communicate
-            slot.append(snapshot.of_node(self._comm.rank, self._node), snapshot.weights)
+            self._append(slot, snapshot)
             del snapshot  # before the next one is made
         state = self._comm.gather_objects({} if self._comm.rank else state)[0]
         slot.complete({"format": FORMAT, "identity": identity, "node": self._node, "state": state})
@@ -92,6 +92,13 @@ class NodeSnapshots:
         else:
             self._slot = 1 - self._slot
         return problem
+
+    def _append(self, slot: _SlotWriter, snapshot: CheckpointSnapshot) -> None:
+        """Of the nodes that hold the same values, that of the first owner would write them to a checkpoint."""
+        for is_first in (True, False):
+            held = [(shard, values) for shard, values in snapshot.held if (shard.owners[0] in self._node) == is_first]
+            share = replace(snapshot, held=held).of_node(self._comm.rank, self._node)
+            slot.append(share, snapshot.weights, is_first=is_first)
 
     def newest(self, after: int, on_unreadable: Callable[[str], None]) -> tuple[NodeSnapshot | None, str]:
         """The newest of a step beyond `after` that is complete on all nodes; else why there is none, if there was one.
@@ -200,8 +207,8 @@ class _SlotWriter:
         except OSError as error:
             self.problem = f"{self._file.parent}: {error.strerror}"
 
-    def append(self, held: Sequence[Held], weights: frozenset[str]) -> None:
-        if self.problem:
+    def append(self, held: Sequence[Held], weights: frozenset[str], *, is_first: bool) -> None:
+        if self.problem or not held:
             return
         with self._noting_problem(), self._file.open("r+b") as file:
             added = sum(self._cipher.stored_bytes(num_bytes(values)) for _, values in held)
@@ -224,7 +231,7 @@ class _SlotWriter:
                 if isnan(extremes):  # as for checkpoints, infinities of one sign may be a mask
                     self.problem = f"the weights {shard.name.partition('model/')[2]} are not finite"
                     return
-                self._parts.append({**part, "box": box, "position": position, "pieces": pieces})
+                self._parts.append({**part, "box": box, "position": position, "pieces": pieces, "is_first": is_first})
             self._length = file.tell()
 
     def complete(self, index: Index) -> None:
@@ -260,11 +267,21 @@ class NodeSnapshot(Checkpoint):
         self._cipher = _PartCipher(key, index["identity"])
         self._numbers = {name: number for name, (*_, number) in listed.items() if number}
         self._on_unreadable, self._own, self._first = on_unreadable, own, first
+        self._own_index = files[own]
         self._fetched, self._fetched_bytes = first.with_name(_FETCHED), 0
         self._boxes: defaultdict[str, list[tuple[Slices, Path, int]]] = defaultdict(list)
         for file, index in files.items():
             for part in index["parts"]:
                 self._boxes[part["name"]].append((tuple(slice(*cut) for cut in part["box"]), file, part["position"]))
+
+    def own_parts(self, rank: int) -> list[Held]:
+        """What this rank writes to a checkpoint with the same content."""
+        held: list[Held] = []
+        for part in self._own_index["parts"]:
+            if part["is_first"]:
+                box = tuple(slice(*cut) for cut in part["box"])
+                held.append((Shard(part["name"], tuple(part["shape"]), box, (rank,)), self.read(part["name"], box)))
+        return held
 
     def fetch(self, names: Iterable[str], comm: Communicator) -> None:
         """Copy what this node lacks of these arrays from the others, one array at a time. All ranks.

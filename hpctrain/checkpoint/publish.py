@@ -80,7 +80,7 @@ def publish(comm: Communicator, draft: Draft, written: Sequence[WrittenFiles], k
     failure, not_finite, needed = comm.gather_objects((failure, not_finite, 0 if comm.rank else needed))[0]
     location = draft.storage.location(manifest.name_of(draft.step))
     if not_finite:
-        raise _not_finite(draft.step, not_finite)
+        raise not_finite_error(draft.step, [name.partition("model/")[2] for name in not_finite])
     if failure:
         raise CheckpointError(
             f"cannot write the checkpoint {location}: {failure.why}{failure.where}; "
@@ -128,8 +128,9 @@ def _complete(draft: Draft, entries: dict[str, dict[str, Any]]) -> WriteFailure 
     return attempt.failure
 
 
-def _not_finite(step: int, arrays: Sequence[str]) -> NonFiniteLossError:
-    first, *others = dict.fromkeys(name.partition("model/")[2] for name in arrays)
+def not_finite_error(step: int, weights: Sequence[str]) -> NonFiniteLossError:
+    """For all ranks to raise, in place of a save."""
+    first, *others = dict.fromkeys(weights)
     more = f" and {len(others)} more" if others else ""
     error = NonFiniteLossError(
         f"after step {step} the weights {first}{more} are not finite, so no checkpoint is written"

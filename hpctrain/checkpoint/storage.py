@@ -6,7 +6,7 @@ A storage knows names and bytes, and nothing of ranks, arrays or manifests. `fol
 from __future__ import annotations
 
 from pathlib import Path
-from typing import BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol
 
 from hpctrain.encryption.cipher import SecretKey
 
@@ -36,6 +36,10 @@ class Storage(Protocol):
     @property
     def key(self) -> SecretKey | None:
         """That of an encrypted run. Writers and readers apply it: the storage only sees encrypted bytes."""
+
+    @property
+    def heads(self) -> dict[str, Any] | None:
+        """For a writer, the heads of the manifests that it has read, so that a save need not open them all again."""
 
     def location(self, name: str = "") -> Location:
         """Where the checkpoint of this name is, or the storage itself. It need not exist."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from math import prod
-from pathlib import Path
 from typing import Any
 
 from hpctrain.job.load import validate
@@ -28,8 +27,7 @@ _OF_MESH = (
 
 
 def inherit(
-    path: Path | None,
-    overrides: Sequence[str],
+    plain: JobSource,
     record: JobRecord,
     *,
     num_ranks: int | None = None,
@@ -40,7 +38,6 @@ def inherit(
     The job that comes with the package counts as defaults. Recorded settings of section `parallel` yield to given ones
     with which they cannot be combined, and a recorded mesh to `num_ranks` that do not fit it.
     """
-    plain = JobSource(path, overrides)
     recorded = _recorded(plain, record)
     merged = {**recorded, **{name: plain.value(name) for name in plain.given}}
     left_out = {*OF_ONE_START, *without, *plain.given}
@@ -56,7 +53,7 @@ def inherit(
         left_out |= {"parallel.shard_group"} if num_ranks % size else set()
     while True:
         kept = {name: value for name, value in recorded.items() if name not in left_out}
-        source = _with(path, overrides, kept, record, plain)
+        source = _with(kept, record, plain)
         conflicts = {
             name
             for problem in validate(source)[1]
@@ -77,9 +74,7 @@ def _recorded(plain: JobSource, record: JobRecord) -> dict[str, Any]:
     return {**others, **record.before_choice}
 
 
-def _with(
-    path: Path | None, overrides: Sequence[str], kept: Mapping[str, Any], record: JobRecord, plain: JobSource
-) -> JobSource:
+def _with(kept: Mapping[str, Any], record: JobRecord, plain: JobSource) -> JobSource:
     """The source with those of `kept` that have an effect, and that it would not have anyway."""
     useful = {
         name: value
@@ -90,7 +85,7 @@ def _with(
     if not any(name.startswith("task.") for name in plain.given):  # else the packaged job would be the start
         inherited |= {name: useful[name] for name in ("task.factory", "task.kind") if useful.get(name)}
     while True:  # an inherited kind of data or model removes other settings of the packaged job
-        source = JobSource(path, overrides, inherited, str(record.path))
+        source = plain.with_inherited(inherited, str(record.path))
         more = {name: value for name, value in useful.items() if name not in inherited and source.value(name) != value}
         if not more:
             return source

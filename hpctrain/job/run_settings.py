@@ -38,15 +38,22 @@ class RunSettings:
 
 def script_settings(overrides: Sequence[str]) -> RunSettings:
     """The settings of a script, from `section.key=value`. Raises SettingsError, also for those of jobs alone."""
-    if others := [override for override in overrides if not isinstance(override, str)]:
-        raise SettingsError(f'a setting is a text such as "checkpoint.every_steps=100", not {others[0]!r}')
-    source = JobSource(None, overrides, is_empty=True)
+    return RunSettings.of_job(script_job(JobSource(None, overrides, is_empty=True)))
+
+
+def is_of_scripts(name: str) -> bool:
+    """Whether a script with `Run` takes the setting "section.key"."""
+    return name.startswith(_OF_SCRIPTS) and not name.startswith(_OF_LAUNCH)
+
+
+def script_job(source: JobSource) -> Job:
+    """The same as a job, whose other sections say nothing."""
     for name in sorted(source.given):
-        if source.value(name) is not None and (not name.startswith(_OF_SCRIPTS) or name.startswith(_OF_LAUNCH)):
+        if source.value(name) is not None and not is_of_scripts(name):
             raise SettingsError(
                 f"{name} only works in jobs. A script with hpctrain.Run takes training.max_steps, comm.check, "
                 "comm.stall_seconds, comm.stall_action, and the settings of [checkpoint], [privacy] and [run], except "
                 "local_ranks, stage and forecast: pass others to distribute() or to your own code"
             )
     # A script prepares its own data, so the rules of privacy for those of a job do not apply.
-    return RunSettings.of_job(job_of(JobSource(None, [*overrides, "data.normalize=none"], is_empty=True)))
+    return job_of(source.with_overrides(["data.normalize=none"]))

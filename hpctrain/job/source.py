@@ -29,6 +29,7 @@ class JobSource:
     Attributes:
         name: the job file, as shown in messages.
         stem: its name without folder and extension.
+        text: its content.
         tables: section to key to value, including overrides.
         unreadable: errors of overrides that are not settings or cannot be applied.
         inherited: values by "section.key" that come from the record of a run. Overrides take precedence.
@@ -44,18 +45,21 @@ class JobSource:
         record: str = "",
         *,
         is_empty: bool = False,
+        text: str | None = None,
     ) -> None:
-        """`record` is the file with the `inherited` settings, as shown in messages.
+        """`record` is the file with the `inherited` settings, as shown in messages. `text` stands for the content
+        of the job file.
 
         Without a `path` the packaged job is the start, unless this `is_empty`, or other settings name a task.
         """
+        self._path, self._given_overrides, self._is_empty = path, overrides, is_empty
         if path is not None:
-            self.name, self.stem, self._text = str(path), path.stem, _read(path)
+            self.name, self.stem, self.text = str(path), path.stem, _read(path) if text is None else text
         elif is_empty or any(name.lstrip().startswith("task.") for name in (*overrides, *(inherited or ()))):
-            self.name, self.stem, self._text = "the settings", "run", ""
+            self.name, self.stem, self.text = "the settings", "run", ""
         else:
-            self.name, self.stem, self._text = _packaged()
-        self.tables = _parse(self.name, self._text)
+            self.name, self.stem, self.text = _packaged()
+        self.tables = _parse(self.name, self.text)
         own_data = dict(self.tables.get("data", {})) if path is None else {}
         self.unreadable: list[str] = []
         self._overrides: dict[str, str] = {}
@@ -82,6 +86,21 @@ class JobSource:
         self._leave_out_replaced()
         self.given &= set(_names(self.tables))
 
+    def with_overrides(self, overrides: Sequence[str], *, without_file: bool = False) -> JobSource:
+        """The same with further overrides. The file is not read again."""
+        text = "" if without_file else self.text
+        overrides = [*self._given_overrides, *overrides]
+        return JobSource(self._path, overrides, self.inherited, self._record, is_empty=self._is_empty, text=text)
+
+    def with_inherited(self, inherited: Mapping[str, Any], record: str) -> JobSource:
+        """The same with these settings of a record. The file is not read again."""
+        return JobSource(self._path, self._given_overrides, inherited, record, is_empty=self._is_empty, text=self.text)
+
+    @property
+    def overridden(self) -> set[str]:
+        """The settings that overrides set, wholly or in an entry."""
+        return set(self._overrides)
+
     def value(self, name: str) -> Any:
         """The value of "section.key": as it is set, or its default; None for an unknown setting."""
         section, _, key = name.partition(".")
@@ -99,7 +118,7 @@ class JobSource:
                 return f'override "{override[:_MOST_SHOWN]}{"..." * (len(override) > _MOST_SHOWN)}"'
             if key in self.inherited:
                 return self._record
-            line = _line_of(self._text, key.split("."))
+            line = _line_of(self.text, key.split("."))
             if line:
                 return f"{self.name}, line {line}"
         return self.name

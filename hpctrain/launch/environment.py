@@ -100,6 +100,7 @@ _NO_LAUNCHER = Launcher("none", 0, 1, 0, 1)
 _OVERRIDE = "HPCTRAIN_LAUNCHER"
 
 SETTINGS = "HPCTRAIN_SETTINGS"
+JOB_TEXT = "HPCTRAIN_JOB_TEXT"
 LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
@@ -319,6 +320,11 @@ def given_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
         raise SettingsError(f"{SETTINGS} cannot be read: {error}; write section.key=value as in a shell") from None
 
 
+def submitted_job_text(environ: MutableMapping[str, str] = os.environ) -> str | None:
+    """The job file as it was when its batch script was written. Once: it is not that of a job that this one starts."""
+    return environ.pop(JOB_TEXT, None)
+
+
 def supervised(name: str, folder: os.PathLike[str], launch: int, memory: str) -> dict[str, str]:
     """The variables that the supervisor of this name gives to a launch; see `Supervision`."""
     return {LAUNCH: f"{name}/{launch}", _SUPERVISOR: os.fspath(folder), _NODE_MEMORY: memory}
@@ -416,6 +422,11 @@ def horovod_timeline(environ: Mapping[str, str] = os.environ) -> tuple[str, bool
 def slurm_job_id(environ: Mapping[str, str] = os.environ) -> str | None:
     """The number of the Slurm job that this process is part of, if it is."""
     return environ.get("SLURM_JOB_ID")
+
+
+def slurm_array_element(environ: Mapping[str, str] = os.environ) -> str | None:
+    """The number of that job in its array, if it is part of one."""
+    return environ.get("SLURM_ARRAY_TASK_ID")
 
 
 def slurm_nodes(environ: Mapping[str, str] = os.environ) -> list[str]:

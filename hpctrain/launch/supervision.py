@@ -9,7 +9,9 @@ marker          rank 0: a link to the file that marks its run directory as super
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import re
 import socket
 import struct
@@ -32,17 +34,19 @@ class OpenedRun:
 
     Attributes:
         dir: its directory, absolute.
-        resumes: whether a restart takes its newest checkpoint; not before it has one, if it began with that of another.
         old_summary: the `version_of` the summary of an earlier start.
         old_stalls: the same for the reports of stalls.
         stall_seconds: its setting.
         ranks_per_replica: the number of ranks must be a multiple of it.
         imports: modules that a standby launch can import; none if that could change the run.
-        private, group: its settings.
+        private, group, key_file, key_command: its settings.
+        statement: the fields of its `Statement`.
+        outwaits_stalls: whether it was given comm.stall_action=report.
+        has_snapshots: whether it has made or loaded one.
+        status: how it has ended, if that has left summary.json as it was.
     """
 
     dir: str
-    resumes: bool
     old_summary: str
     old_stalls: str
     stall_seconds: float
@@ -50,6 +54,12 @@ class OpenedRun:
     imports: list[str] = field(default_factory=list)
     private: bool = False
     group: str = ""
+    key_file: str = ""
+    key_command: str = ""
+    statement: dict[str, Any] = field(default_factory=dict)
+    outwaits_stalls: bool = False
+    has_snapshots: bool = False
+    status: str = ""
 
 
 @dataclass
@@ -59,16 +69,20 @@ class Orders:
     Attributes:
         launch: the number of the one that may run; a standby launch waits for its own.
         began: the start of the supervisor, in seconds since 1970.
-        runs: the fields of each `OpenedRun` of earlier launches.
-        restarts: the fields of each `Restart`, with the place in `runs` of the run that it interrupted.
+        runs: the fields of each `OpenedRun` of earlier launches; the one that was opened last comes last.
+        restarts: the fields of each `Restart`, with the directory of the run that it interrupted; empty if none.
         imports: those of `OpenedRun`, for the standby launch.
+        job_text: the job file as it was when the command was given; None without one.
+        is_requeued: whether Slurm has started the supervisor again.
     """
 
     launch: int = 0
     began: float = 0.0
     runs: list[dict[str, Any]] = field(default_factory=list)
-    restarts: list[tuple[int, dict[str, Any]]] = field(default_factory=list)
+    restarts: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
     imports: list[str] = field(default_factory=list)
+    job_text: str | None = None
+    is_requeued: bool = False
 
 
 @dataclass
@@ -102,9 +116,10 @@ class Supervision:
         """See `tell_failure`."""
         return self.folder / f"failure-{self.launch}.json"
 
-    def snapshots(self) -> Path | None:
-        """The folder for snapshots of the next run that this process opens, on this node."""
-        return Path(self.memory, socket.gethostname(), f"run-{len(self.runs) + 1}") if self.memory else None
+    def snapshots(self, run_dir: Path) -> Path | None:
+        """The folder for snapshots of the run in this directory, on this node."""
+        name = hashlib.sha256(os.fsencode(run_dir.resolve())).hexdigest()[:16]
+        return Path(self.memory, socket.gethostname(), f"run-{name}") if self.memory else None
 
     def remove_files(self) -> None:
         """When the launch is over."""
@@ -163,13 +178,10 @@ def supervision() -> Supervision | None:
     return Supervision(Path(folder), launch, memory) if folder else None
 
 
-def restart_settings() -> list[str]:
-    """The settings with which the next run of this process continues that of a failed launch."""
-    if (own := supervision()) is None or not (runs := own.read_orders().runs[len(own.runs) :]):
-        return []
-    from hpctrain.job.describe import written  # slow, and the local launcher imports this module
-
-    return [f"run.dir={written(runs[0]['dir'])}", *(["run.resume=auto"] if runs[0]["resumes"] else [])]
+def current_orders() -> Orders | None:
+    """Those of this rank's supervisor, if it has one."""
+    files = supervision()
+    return files.read_orders() if files else None
 
 
 def tell_failure(cause: str, exit_code: int = 1, *, is_rank_killed: bool = False) -> None:

@@ -1,11 +1,13 @@
-"""`RunBackup`: `checkpoint.backup` in a run: the fallback at its start, the copying thread, the wait at its end."""
+"""`RunBackup`: `checkpoint.backup` in a run: the repair at its start, the copying thread, the wait at its end."""
 
 from __future__ import annotations
 
 import errno
+import io
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -15,16 +17,21 @@ from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hpctrain.backup.find import FoundBackup, find_backup, inherited_backup
 from hpctrain.backup.identity import BackupIdentity
-from hpctrain.backup.restore import find_backup, restore
+from hpctrain.backup.restore import restore
 from hpctrain.backup.store import BackupStore
 from hpctrain.backup.upload import Uploader
+from hpctrain.checkpoint import manifest
 from hpctrain.comm.communicator import Communicator
 from hpctrain.encryption.cipher import SecretKey
-from hpctrain.errors import CheckpointError, InputError, SettingsError
+from hpctrain.errors import CheckpointError, HpctrainError, InputError, SettingsError
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.run.checkpoint_saver import Found
+from hpctrain.run_dir.identity import NO_STEP
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.decision import Start
 from hpctrain.url import is_url
 
 T = TypeVar("T")
@@ -60,36 +67,45 @@ class RunBackup:
         self._uploader: Uploader | None = None
         self._copying: Future[None] | None = None
         self._warned: set[str] = set()
+        self._last_problem = ""
+        self._has_failed_test = False
         self._process = os.getpid()
 
-    def open(self, find_checkpoint: Callable[[], T], key: Callable[[], SecretKey | None] = lambda: None) -> T:
-        """The result of `find_checkpoint`, after a restore if it needs one. From then on checkpoints are copied.
+    def open(self, start: Start, find_checkpoint: Callable[[], Found]) -> Found:
+        """The result of `find_checkpoint`, after what the directory has lost is restored.
 
-        `key`: returns that of the run, after `find_checkpoint`. Raises InputError for a wrong place, and
-        CheckpointError.
+        Raises InputError for a wrong place, and CheckpointError.
         """
-        is_auto = self._settings.run.resume == "auto"
-        if is_auto and not self._comm.gather_objects(self._comm.rank == 0 and self._run_dir.has_checkpoint)[0]:
-            self._restore()
-        try:
+        if start.keeps_history and start.has_saved and start.checkpoint is None:
+            found = self._find_newest(find_checkpoint)
+        else:
+            if start.keeps_history and start.has_saved:
+                self._restore(after=sys.maxsize)
             found = find_checkpoint()
-        except CheckpointError:
-            if not (is_auto and self._restore()):
-                raise
-            found = find_checkpoint()
-        self._run_dir = RunDir(self._run_dir.path, key())
-        registering = self._ranks.each(lambda: None if self._comm.rank else self._start())
-        if self._wait(registering, _SILENCE_AT_START_SECONDS):
-            self._ranks.each(lambda: self._refuse_wrong_place(registering.exception() if registering else None))
-        elif registering:
+        testing = self._ranks.each(lambda: None if self._comm.rank else self._test_place())
+        if self._wait(testing, _SILENCE_AT_START_SECONDS):
+            self._ranks.each(lambda: self._refuse_wrong_place(testing.exception() if testing else None))
+        elif testing:
             self._warn(f"{self._store.shown} does not answer: training begins without a backup so far")
         return found
 
-    def finish(self, is_asked_to_stop: Callable[[], bool]) -> None:
-        """Wait for the copy of the last checkpoint of a completed run."""
+    def start(self, key: SecretKey | None, *, prunes: bool = True) -> None:
+        """From now on checkpoints are copied. `key`: that of the run. Rank 0."""
+        run_dir = RunDir(self._run_dir.path, key)
+        identity = BackupIdentity.read(run_dir) or BackupIdentity.draw(run_dir)
+        identity.write(run_dir)
+        keep = self._settings.checkpoint.backup_keep if prunes else sys.maxsize
+        uploader = self._uploader = Uploader(self._store, run_dir, identity, keep, self._warn_once)
+        uploader.remove_pins()
+        self._copying = _in_thread(lambda: self._keep_copying(uploader))
+        self._note(f"checkpoints are backed up to {self._store.shown}/{identity.folder}")
+
+    def finish(self, is_asked_to_stop: Callable[[], bool]) -> str:
+        """Wait for the copy of the last checkpoint of a completed run. Returns why there is none, or else ""."""
         self._ending.set()
         if not self._wait(self._copying, _SILENCE_AT_END_SECONDS, is_asked_to_stop) and self._copying:
             self._warn_of_last("the wait for it was ended")
+        return self._ranks.once(lambda: self._last_problem)
 
     def close(self) -> None:
         """Abandon a copy in progress. Any rank alone."""
@@ -99,17 +115,62 @@ class RunBackup:
             wait([self._copying], LOOK_SECONDS)
             self._uploader.remove_pins()
 
-    def _restore(self) -> bool:
-        def fetch() -> list[str]:
-            found = find_backup(self._store, self._run_dir, of_any_time=not self._settings.run.dir)
-            return restore(found, self._run_dir) if found else []
+    def _find_newest(self, find_checkpoint: Callable[[], Found]) -> Found:
+        """Files that are missing or cut are seen at once; other damage only when the ranks read a checkpoint."""
+        listed = self._ranks.once(self._newest_complete_step)
+        self._restore(after=listed)
+        try:
+            checkpoint, notes = find_checkpoint()
+        except CheckpointError:
+            if not self._restore(after=NO_STEP):
+                raise
+            return find_checkpoint()
+        if checkpoint and checkpoint.step < listed and self._restore(after=checkpoint.step):
+            return find_checkpoint()
+        return checkpoint, notes
 
-        fetching = None if self._comm.rank else _in_thread(fetch)
-        self._wait(fetching, inf)
-        notes = self._ranks.collect(lambda: fetching.result() if fetching else [])[0]
+    def _newest_complete_step(self) -> int:
+        storage = self._run_dir.storage
+        complete = (name for name in manifest.newest_first(storage) if manifest.is_complete(storage, name))
+        return next((int(manifest.step_of(name)) for name in complete), NO_STEP)
+
+    def _restore(self, *, after: int) -> bool:
+        """Whether something was restored. A run that has a checkpoint goes on if the store fails."""
+        try:
+            backups = self._on_rank_0(self._look_up, inf if after == NO_STEP else _SILENCE_AT_START_SECONDS) or []
+            notes = self._on_rank_0(lambda: self._fetch(backups, after), inf) or []
+        except HpctrainError as error:
+            if after == NO_STEP:
+                raise
+            self._note(f"the run is not compared with its backup: {str(error).partition('. Try again')[0]}")
+            return False
         for note in notes:
             self._note(note)
-        return bool(notes)
+        return self._ranks.once(lambda: bool(notes))
+
+    def _look_up(self) -> list[FoundBackup]:
+        """The run's backup, and an earlier one that may have its best checkpoint."""
+        backup = find_backup(self._store, self._run_dir)
+        if backup is None or (self._run_dir.has_checkpoint and backup.replaces(self._run_dir)):
+            return []
+        with suppress(OSError, HpctrainError):
+            earlier = inherited_backup(self._store, self._run_dir)
+            if earlier and earlier.folder != backup.folder and earlier.last_step is not None:
+                return [backup, earlier]
+        return [backup]
+
+    def _fetch(self, backups: list[FoundBackup], after: int) -> list[str]:
+        notes = []
+        for backup in backups:
+            notes += restore(backup, self._run_dir, after=after)
+            after = sys.maxsize
+        return notes
+
+    def _on_rank_0(self, work: Callable[[], T], silence_seconds: float) -> T | None:
+        """Its result there; None on other ranks, or if the store is silent. Its error is raised on all."""
+        future = None if self._comm.rank else _in_thread(work)
+        is_done = self._wait(future, silence_seconds)
+        return self._ranks.each(lambda: future.result() if future and is_done else None)
 
     def _wait(self, work: Future[Any] | None, silence_seconds: float, gives_up: Callable[[], bool] = bool) -> bool:
         """Whether the work of rank 0 got done. The ranks keep meeting, so that a long copy is not taken for a stall."""
@@ -122,7 +183,7 @@ class RunBackup:
             if votes[0][0] or any(has_given_up for _, has_given_up in votes):
                 return votes[0][0]
 
-    def _start(self) -> Future[None] | None:
+    def _test_place(self) -> Future[None] | None:
         """Returns the test of the store; None if it has passed at an earlier start, so that an error is a failure."""
         run_dir, store, settings = self._run_dir, self._store, self._settings.checkpoint
         if not is_url(settings.backup) and Path(settings.backup).resolve().is_relative_to(run_dir.path):
@@ -130,30 +191,29 @@ class RunBackup:
                 f"checkpoint.backup is {store.shown}, which would be lost with the run directory {run_dir.path}: "
                 "name a place outside of it"
             )
-        is_continued = run_dir.has_checkpoint or self._settings.run.resume == "auto"
-        identity = BackupIdentity.read(run_dir) if is_continued else None
-        if identity is None:
-            identity = BackupIdentity.draw(run_dir)
-            identity.write(run_dir)
-        uploader = self._uploader = Uploader(store, run_dir, identity, settings.backup_keep, self._warn_once)
-        uploader.remove_pins()
-        registering = None if identity.place == store.shown else _in_thread(uploader.register)
-        self._copying = _in_thread(lambda: self._keep_copying(uploader, registering))
-        self._note(f"checkpoints are backed up to {store.shown}/{identity.folder}")
-        return registering
+        known = BackupIdentity.read(run_dir)
+        if known and known.place == store.shown:
+            return None
+
+        def write_and_read() -> None:
+            folder = BackupIdentity.draw(run_dir).folder  # without an index it is nobody's backup
+            store.upload(io.BytesIO(b"test"), f"{folder}/test")
+            with suppress(OSError):  # a store may forbid it
+                store.remove(folder)
+
+        return _in_thread(write_and_read)
 
     def _refuse_wrong_place(self, error: BaseException | None) -> None:
         if isinstance(error, InputError) or (isinstance(error, OSError) and error.errno not in _OF_FAILING_DISKS):
             self._closed.set()
-            if not self._run_dir.has_checkpoint:  # with the right place, the next start has to look for a backup
-                self._run_dir.backup.unlink(missing_ok=True)
             raise SettingsError(f"checkpoint.backup: {self._store.shown} cannot be written: {_reason(error)}")
         if error:
+            self._has_failed_test = True
             self._warn_of_failure(error)
 
-    def _keep_copying(self, uploader: Uploader, registering: Future[None] | None) -> None:
-        copied: object = {}
-        retry_at = time.monotonic() + RETRY_SECONDS if registering and registering.exception() else 0.0
+    def _keep_copying(self, uploader: Uploader) -> None:
+        copied: object = None
+        retry_at = time.monotonic() + RETRY_SECONDS if self._has_failed_test else 0.0
         is_last = False
         while not (is_last or self._closed.is_set()):
             is_last = self._ending.is_set()
@@ -195,10 +255,8 @@ class RunBackup:
         self._warn(f"no backup to {self._store.shown}: {_reason(error)}. Training goes on, and it is tried again")
 
     def _warn_of_last(self, reason: str) -> None:
-        self._warn(
-            f"the last checkpoint is not backed up to {self._store.shown}: {reason}. To copy it, start the run again "
-            "with run.resume=auto"
-        )
+        self._last_problem = f"the last checkpoint is not backed up to {self._store.shown}: {reason}"
+        self._warn(f"{self._last_problem}. To copy it, resume the run")
 
 
 def _reason(error: BaseException) -> str:

@@ -9,7 +9,6 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from pathlib import Path
 from statistics import median_low
 from typing import Any
 
@@ -22,12 +21,13 @@ from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.write import Draft, write
 from hpctrain.comm.communicator import Communicator
 from hpctrain.encryption.cipher import SecretKey
-from hpctrain.errors import AuthenticationError, CheckpointError, SettingsError
+from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.formatting import count, size
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.run.save_interval import SHARE, SaveInterval
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.decision import Start, lost_run_error
 
 Snapshots = Generator[CheckpointSnapshot, None, None]
 """They copy nothing, so write each one, or keep it `detached`, before you take the next. All ranks, to the end."""
@@ -97,7 +97,7 @@ class CheckpointSaver:
 
     # The start
 
-    def find(self, resume: str, on_disk: Callable[[], Found], memory: NodeSnapshots | None) -> Found:
+    def find(self, start: Start, on_disk: Callable[[], Found], memory: NodeSnapshots | None) -> Found:
         """What `on_disk` finds, unless `memory` has a newer snapshot. Later snapshots go there."""
         if memory is None or not (seconds := self.settings.snapshot_seconds):
             return on_disk()
@@ -105,11 +105,11 @@ class CheckpointSaver:
             memory.remove()
             self.note(f"the run goes on without snapshots in memory: {why}")
             return on_disk()
-        self._memory, self._is_of_other_run = memory, resume not in ("no", "auto")
+        self._memory, self._is_of_other_run = memory, start.loads_other_run
         self._snapshot_interval = (
             SaveInterval(_SNAPSHOT_SECONDS) if seconds == "auto" else SaveInterval(seconds, seconds)
         )
-        if resume != "auto":
+        if not start.resumes or start.checkpoint:
             memory.remove()
             return on_disk()
         names = self.comm.gather_objects([] if self.comm.rank else manifest.newest_first(self.storage)[:1])[0]
@@ -254,29 +254,22 @@ class CheckpointSaver:
         self._buffers.release()
 
 
-def find_checkpoint(
-    resume: str, run_dir: RunDir, comm: Communicator, key: SecretKey | None = None
-) -> tuple[reader.Checkpoint | None, tuple[str, ...]]:
-    """The checkpoint to continue from, the same on every rank, and notes for the user about others. All ranks.
+def find_checkpoint(start: Start, run_dir: RunDir, comm: Communicator, key: SecretKey | None = None) -> Found:
+    """The checkpoint that was decided on, the same on every rank, and notes for the user about others. All ranks.
 
-    With "auto" and no checkpoint, training starts from the beginning. Raises CheckpointError, on every rank, if there
-    are checkpoints but none can be read, or the requested one cannot be read. `key`: that of the requested one.
+    Raises CheckpointError, on every rank, if there are checkpoints but none can be read, or the requested one cannot
+    be read. `key`: that of the requested one.
     """
-    if resume == "no":
-        if comm.gather_objects(comm.rank == 0 and run_dir.has_checkpoint)[0]:
-            raise SettingsError(
-                f"{run_dir.path} already holds checkpoints of a run: continue it with run.resume=auto, "
-                "or give another run.dir"
-            )
+    if start.checkpoint:
+        return reader.read(start.checkpoint, comm, key), ()
+    if not start.resumes:
         return None, ()
-    if resume != "auto":
-        return reader.read(Path(resume), comm, key), ()
     try:
         checkpoint, problems = reader.newest(run_dir.storage, comm)
     except AuthenticationError as error:
         raise AuthenticationError(f"{error}. To continue without that checkpoint, move it away") from None
     if checkpoint is None and problems:
         raise CheckpointError("no readable checkpoint: " + "; ".join(problems))
-    if checkpoint is None:
-        return None, (f"there is no checkpoint in {run_dir.path} yet: the run starts from the beginning",)
+    if checkpoint is None and start.run and start.run.has_saved:
+        raise lost_run_error(start.request, start.run)
     return checkpoint, tuple(problems)

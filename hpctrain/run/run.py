@@ -23,6 +23,9 @@ import numpy as np
 from hpctrain.access import user_name
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.checkpoint import manifest
+from hpctrain.checkpoint.best import keep
+from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.storage import Location
@@ -34,13 +37,15 @@ from hpctrain.comm.trace_json import Trace, trace_json
 from hpctrain.encryption.cipher import SecretKey
 from hpctrain.encryption.keyring import Keyring
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
+from hpctrain.formatting import listed
 from hpctrain.job.describe import written
 from hpctrain.job.record import script_record
-from hpctrain.job.run_settings import RunSettings, script_settings
+from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.cores import set_threads
+from hpctrain.launch.environment import given_settings
 from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import Startup, words
-from hpctrain.launch.supervision import supervision
+from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -54,24 +59,29 @@ from hpctrain.run.gpu import Gpu, use_gpu
 from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_scalars
-from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.quick_stop import QuickStop
 from hpctrain.run.reporters.build import reporters_of
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run.reporters.held import HeldReports
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
-from hpctrain.run.summary import as_it_ended, steady_rate
+from hpctrain.run.starter import Starter
+from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
 from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.tracked import TrackedState
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.run_dir.identity import NO_STEP
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
-from hpctrain.whole_file import write_json, write_whole
+from hpctrain.start.advice import SAME_COMMAND, how_to_resume
+from hpctrain.start.load import LoadedJob, load_command
+from hpctrain.start.request import OPENED, Command
+from hpctrain.whole_file import finite, json_bytes, write_json, write_whole
 
 if TYPE_CHECKING:
     import torch
@@ -108,6 +118,7 @@ class Run:
 
     world: Group
     settings: RunSettings
+    loaded: LoadedJob
     session: Session
     run_dir: RunDir
     saver: CheckpointSaver
@@ -143,7 +154,10 @@ class Run:
         self.num_steps = 0
         self.final: dict[str, float] = {}
         self.summary: dict[str, Any] = {}
-        self.wants_checkpoint = self.wants_end = self._has_begun_a_save = False
+        self.wants_checkpoint = self.wants_end = False
+        self._starter: Starter | None = None  # on rank 0
+        self._is_pending = False  # from the opening of the directory until `_commit`
+        self._held: HeldReports | None = None
         self._backup: RunBackup | None = None
         self._gpu: Gpu | None = None
         self._device_path = ""
@@ -175,24 +189,24 @@ class Run:
     def _use(self, run_dir: RunDir) -> None:
         world, self.run_dir = self.world, run_dir
         on_node = world.topology.local_size(world.rank)
+        storage = Folder(run_dir.checkpoints, heads={})
         self.saver = CheckpointSaver(
-            self.settings.checkpoint, run_dir.storage, world.comm, on_node, self._on_published, self.note
+            self.settings.checkpoint, storage, world.comm, on_node, self._on_published, self.note
         )
         self.quick_stop = QuickStop(world.comm, run_dir.storage, self.settings.checkpoint.keep, self.note)
         self.tracked = TrackedState(world, None, self.note)
 
     def _unlock_and_find(self) -> Found:
         """After a restore, which brings the wrapped key."""
-        world, resume, memory = self.world, self.settings.run.resume, None
-        unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, resume, self.keyring.source)
+        world, start, memory = self.world, self.loaded.start, None
+        unlock = partial(run_keys, self.run_dir, self.settings.checkpoint, start.resume_setting, self.keyring.source)
         key, key_to_resume = self.session.world.ranks.collect(lambda: (None, None) if world.rank else unlock())[0]
-        if key:
-            self.run_dir = replace(self.run_dir, key=key)
-            self.saver.storage = self.run_dir.storage
-        if (files := supervision()) and (folder := files.snapshots()):
+        self.run_dir = replace(self.run_dir, key=key)
+        self.saver.storage = Folder(self.run_dir.checkpoints, key, heads={})
+        if (files := supervision()) and (folder := files.snapshots(self.dir)):
             memory = NodeSnapshots(folder, world.comm, world.topology.ranks_on(world.topology.nodes[world.rank]), key)
-        on_disk = partial(find_checkpoint, resume, self.run_dir, world.comm, key_to_resume)
-        return self.saver.find(resume, on_disk, memory)
+        on_disk = partial(find_checkpoint, start, self.run_dir, world.comm, key_to_resume)
+        return self.saver.find(start, on_disk, memory)
 
     def _find_checkpoint(self) -> Checkpoint | None:
         world, find = self.world, self._unlock_and_find
@@ -200,7 +214,7 @@ class Run:
         if self.settings.checkpoint.backup:
             self._backup = RunBackup(self.settings, self.run_dir, world.comm, self.note, self.warn)
             self._until_the_end.callback(self._backup.close)
-        checkpoint, notes = self._backup.open(find, lambda: self.run_dir.key) if self._backup else find()
+        checkpoint, notes = self._backup.open(self.loaded.start, find) if self._backup else find()
         self._notes += notes
         return checkpoint
 
@@ -214,11 +228,13 @@ class Run:
             self._usage.open(self.startup.total)
             self.at_end(self._usage.close)
             self.at_end(self.flops.close)
-            run_dir = self.session.open(self.settings, self._until_the_end)
+            start = self.loaded.start
+            run_dir = self.session.open(self.settings, start, self._until_the_end)
             self.startup.end("run_dir")
             self._use(run_dir)
             self._until_the_end.callback(self.saver.close)
             checkpoint = self.checkpoint = self._find_checkpoint()
+            self.session.world.ranks.each(self._hold_results)
             if self.world.rank == 0:
                 what = f"continued from step {checkpoint.step}" if checkpoint else "started"
                 log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
@@ -228,8 +244,11 @@ class Run:
                 self._open_budget()
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
-                self.supervised = SupervisedRun(files, self.settings, run_dir, state, self.world.rank)
+                statement = start.request.statement
+                self.supervised = SupervisedRun(files, self.settings, run_dir, statement, state, self.world.rank)
                 self._until_the_end.callback(self.supervised.close)
+                if checkpoint and self.saver.is_from_snapshot:
+                    self.supervised.saved_snapshot(checkpoint.step)
             self.startup.end("resume")
             if self._is_script:
                 self._begin_script()
@@ -237,6 +256,54 @@ class Run:
             self._close(error)
             raise
         return self
+
+    def _hold_results(self) -> None:
+        """Until `_commit`: see `Starter`."""
+        start, request = self.loaded.start, self.loaded.start.request
+        self._is_pending = True
+        self._held = None if start.is_first else HeldReports()
+        if request.is_script and (request.has_outer_dir or request.has_outer_resume or request.is_supervised):
+            OPENED.add(self.dir.resolve())
+        if self.world.rank == 0:
+            self._starter = Starter(
+                start, self.run_dir, self.checkpoint.step if self.checkpoint else NO_STEP, self.note
+            )
+
+    def _commit(self, *, keeps_record: bool = False) -> None:
+        """The start has made a step, or is about to save. Each rank, without communication."""
+        if not self._is_pending:
+            return
+        self._is_pending = False
+        if self._starter:
+            self._starter.commit(keeps_record=keeps_record)
+        self.session.owns_summary = True
+        if self.best:
+            self.best.release()
+        held, self._held = self._held, None
+        if held and self.info:
+            self._write_info(self.info)
+            held.release(self.reporters)
+        if self._starter and self._backup:
+            self._backup.start(self.run_dir.key)
+        if self._starter and self.checkpoint and not self.stop_request:
+            self.quick_stop.catch_up(self.checkpoint.path)
+        self.timer.restart()
+
+    def _end_without_steps(self, status: str) -> None:
+        """Commit only to finish what a stopped start of the same job has left undone. All ranks."""
+        start, starter = self.loaded.start, self._starter
+        facts = (starter.is_finished, starter.is_behind, self.loaded.is_same_job) if starter else (False,) * 3
+        is_finished, is_behind, is_same_job = self.world.comm.gather_objects(facts)[0]
+        is_in_place = start.resumes and not is_behind
+        if not start.has_saved or (is_in_place and is_same_job and not is_finished):
+            self._commit(keeps_record=start.has_saved)
+            return
+        self.note("this start has made no step, so the files of the run stay as they are")
+        if starter and is_in_place and is_same_job:
+            starter.repair()
+        if starter and is_in_place and self._backup and status == "completed":
+            note_backup_error(self.run_dir, "")
+            self._backup.start(self.run_dir.key, prunes=False)
 
     def _open_budget(self) -> None:
         from hpctrain.privacy.budget import PrivacyBudget
@@ -249,8 +316,12 @@ class Run:
     def _join_as_script(self) -> None:
         world = joined_world()
         self.session = Session(world)
-        own = self._overrides
-        settings = world.ranks.collect(lambda: script_settings([*own, *outer_settings(own)]))[0]
+        if others := [setting for setting in self._overrides if not isinstance(setting, str)]:
+            raise SettingsError(f'a setting is a text such as "checkpoint.every_steps=100", not {others[0]!r}')
+        command = Command(None, world.ranks.each(given_settings), self._overrides)
+        self.loaded = world.ranks.once(lambda: load_command(replace(command, orders=current_orders())))
+        self._notes += self.loaded.notes
+        settings = RunSettings.of_job(self.loaded.job)
         world.ranks.each(lambda: check_installed(settings.run.metrics_to if world.group.rank == 0 else ()))
         if settings.run.threads:
             set_threads(settings.run.threads)
@@ -268,8 +339,7 @@ class Run:
                 )
             self.settings = replace(self.settings, run=run.model_copy(update={"seed": seed}))
         if self.settings.checkpoint.keep_best:
-            self.best = BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm)
-            self.best.load(self.num_steps)
+            self.watch_best(BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm))
         self._loop = ScriptLoop(self)
         if self.privacy:
             from hpctrain.run.torch_private_loop import PrivateLoop
@@ -508,13 +578,22 @@ class Run:
         """That of the last step of the first tracked optimizer; nan if there is none."""
         return float(self.timer.learning_rate)
 
-    def describe(self, record: Mapping[str, Any]) -> None:
-        """Write job.json with this content, and environment.json. From now on a failure is this run's. All ranks."""
+    def watch_best(self, best: BestCheckpoint) -> None:
+        """From the loaded checkpoint on. All ranks."""
+        self.best, best.is_held = best, self._is_pending
+        if self._is_pending and self.checkpoint and self.loaded.start.keeps_history:
+            best.load(self.checkpoint.step, self.note, has_other_data="data.test_path" in self.loaded.changes)
+
+    def describe(self, record: Mapping[str, Any], preparation: Mapping[str, np.ndarray] | None = None) -> None:
+        """The content of job.json and preparation.npz, which are written with environment.json. All ranks."""
         facts = environment_facts(self.world.comm, self.session.world.launcher)
-        self._record, self.session.owns_summary = record, True
-        if self.world.rank == 0:
-            write_json(self.run_dir.job, record)
-            write_json(self.run_dir.environment, facts)
+        self._record, self.session.owns_summary = record, self.loaded.start.is_first
+        if self._starter:
+            run_dir = self.run_dir
+            files = {run_dir.job: json_bytes(record), run_dir.environment: json_bytes(facts)}
+            if preparation:
+                files[run_dir.preparation] = _npz_bytes(run_dir.preparation, preparation, run_dir.key)
+            self._starter.describe(files)
             machines = {node["boot"] or node["name"] for node in facts["nodes"]}
             self._usage.shares_machines = len(machines) < self.world.num_nodes
         self.startup.end("run_dir")
@@ -526,26 +605,37 @@ class Run:
         self._usage.begin_training()
         notes = (*self.session.world.notes, *info.notes, *self._notes)
         info = self.info = replace(
-            info, device=info.device + self._device_path, notes=notes, checkpoints=self.saver.description()
+            info,
+            device=info.device + self._device_path,
+            notes=notes,
+            checkpoints=self.saver.description(),
+            start=self._starter.description() if self._starter else "",
         )
         if self.world.rank == 0:
-            write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
             reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
             self.reporters = (self.supervised, *reporters) if self.supervised else reporters
+        if not self._held:
+            self._write_info(info)
         self.report(lambda reporter: reporter.on_start(info))
-        if self.world.rank == 0 and self.checkpoint and not (self.stop_request or self._has_begun_a_save):
-            self.quick_stop.catch_up(self.checkpoint.path)
-        log.info("%s", info)
         log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
+
+    def _write_info(self, info: RunInfo) -> None:
+        if self.world.rank == 0:
+            write_json(self.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
+        log.info("%s", info)
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
         """For the summary: the seconds of the sections of a step, and this rank's samples."""
+        self._commit()
         self.statistics.add(seconds, samples)
         self.flops.after_step(samples)
 
     def report(self, event: Callable[[Reporter], None]) -> None:
         """Tell all reporters, which only rank 0 has."""
+        if self._held:
+            self._held.report(event, self.reporters)
+            return
         for reporter in self.reporters:
             event(reporter)
 
@@ -560,7 +650,6 @@ class Run:
         One that `is_periodic` may be completed in the background.
         """
         state, snapshots = self._collect(state, more)
-        self._has_begun_a_save = True  # pruning beside it would remove its draft
         if is_periodic:
             self.saver.save_periodic(self.num_steps, state, snapshots)
         else:
@@ -572,14 +661,22 @@ class Run:
     def write_snapshot(self, state: Mapping[str, Any], *more: Snapshots) -> None:
         """The same in the memory of the nodes, when one is due. All ranks."""
         if self.saver.save_snapshot(self.num_steps, lambda: self._collect(state, more)) and self.supervised:
-            self.supervised.saved(self.num_steps)
+            self.supervised.saved_snapshot(self.num_steps)
         self.timer.restart()
 
     def _on_published(self, step: int, location: Location) -> None:
+        if self._starter:
+            self._starter.saved(step)
         self.report(lambda reporter: reporter.on_checkpoint(step, location))
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         entry, tracked = self.tracked.collect(with_generators=self._is_script)
+        diverged = self.tracked.find_diverged(self.num_steps)
+        self._commit()
+        if diverged:
+            self._keep_last_checkpoint(f"{listed(diverged)} has values that are not finite after step {self.num_steps}")
+        if self._starter:
+            state = {**state, "run": self._starter.copies(self.num_steps, finite(self._record))}
 
         def snapshots() -> Snapshots:
             for source in (tracked, *more):
@@ -588,6 +685,12 @@ class Run:
         state = {**state, **self.supervised.state()} if self.supervised else state
         state = {**state, "privacy": self.privacy.state()} if self.privacy else state
         return {**state, "tracked": entry} if entry["objects"] else state, snapshots()
+
+    def _keep_last_checkpoint(self, reason: str) -> None:
+        self.saver.wait()
+        if self.world.rank == 0 and (names := manifest.newest_first(self.saver.storage)):
+            marker = keep(self.run_dir.checkpoints, names[0])
+            self.note(f"{reason}: the checkpoint of step {manifest.step_of(names[0])} stays until you remove {marker}")
 
     def note_stop(self) -> None:
         """Say which ranks were asked to stop, after the last checkpoint. All ranks."""
@@ -603,6 +706,8 @@ class Run:
         group, info = self.world, self.info
         assert info, "begin comes first"
         self.saver.end()
+        if self._is_pending:
+            self._end_without_steps(status)
         self.quick_stop.end()
         gpu_peaks = group.comm.gather_objects(self._gpu.peak_bytes() if self._gpu else 0)
         summary = {
@@ -631,20 +736,35 @@ class Run:
         summary |= self.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
         if self.quick_stop:
             self.reporters = tuple(reporter for reporter in self.reporters if not isinstance(reporter, Curves))
-        else:
+        elif not self._is_pending:
             self._write_times()
         if group.rank == 0:
-            if self.num_steps == info.first_step and self.settings.run.resume == "auto":
+            if self.num_steps == info.first_step and self.loaded.start.resumes:
                 summary = as_it_ended(self.run_dir, summary, self.note)
-            write_json(self.run_dir.summary, summary)
+            if not self._is_pending:
+                write_json(self.run_dir.summary, summary)
+            elif self.supervised:
+                self.supervised.ended_unchanged(status)
         self.summary, self.session.owns_summary = summary, False
-        self.report(lambda reporter: reporter.on_end(summary))
-        if group.rank == 0:
+        self._report_end()
+        if group.rank == 0 and not self._is_pending:
             last()
-        if self._backup and status == "completed":  # a stopped run catches up at its next start
-            self._backup.finish(lambda: bool(self.stop_request))
+        # A stopped run catches up at its next start.
+        if self._backup and status == "completed" and (problem := self._backup.finish(lambda: bool(self.stop_request))):
+            self.summary["backup_error"] = problem
+            if group.rank == 0:
+                note_backup_error(self.run_dir, problem)
         group.comm.idle_barrier()
         log.info("%s after step %d", status, self.num_steps)
+
+    def _report_end(self) -> None:
+        shown = dict(self.summary)
+        if self.reporters and shown["status"] != "completed" and self.run_dir.has_checkpoint:
+            # A roll-back that has made no step has not happened.
+            shown["resume_with"] = (
+                SAME_COMMAND if self._is_pending else how_to_resume(self.loaded.start.request, self.dir)
+            )
+        self.report(lambda reporter: reporter.on_end(shown))
 
     def _write_times(self) -> None:
         group = self.world
@@ -660,15 +780,19 @@ class Run:
         """Write to the run directory that the run failed, and restore the terminal. Any rank."""
         if self.summary or not hasattr(self, "session"):
             return
-        summary = self.summary = self.session.write_failure(error)
+        self.summary = self.session.write_failure(error)
         try:
-            self.report(lambda reporter: reporter.on_end(summary))
+            self._report_end()
         except Exception as another:  # the first error is the one to report
             say(f"hpctrain: while ending: {another}", file=sys.stderr)
 
 
 def write_arrays(path: Path, arrays: Mapping[str, np.ndarray], key: SecretKey | None = None) -> None:
     """A whole .npz file; with a key, an encrypted one."""
+    write_whole(path, _npz_bytes(path, arrays, key))
+
+
+def _npz_bytes(path: Path, arrays: Mapping[str, np.ndarray], key: SecretKey | None) -> bytes:
     content = io.BytesIO()
     np.savez(content, **arrays)  # type: ignore[arg-type]
-    write_whole(path, key.seal(content.getvalue(), [path.name]) if key else content.getvalue())
+    return key.seal(content.getvalue(), [path.name]) if key else content.getvalue()

@@ -21,7 +21,6 @@ from hpctrain.errors import ModelError, Preempted, SettingsError
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.batch_source import BatchSource, Replica, of_all_replicas
-from hpctrain.run.outer_settings import how_to_continue
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
 from hpctrain.run.summary import facts_of_world, summary_of_model
@@ -474,6 +473,6 @@ class ScriptLoop:
             total_steps=min(filter(None, (total, run.settings.max_steps)), default=0),
             first_step=run.num_steps,
             notes=(),
-            how_to_continue=how_to_continue(run.settings.run, run.dir),
+            is_own_loop=True,
             **facts_of_world(run.session.world, synchronizer),
         )

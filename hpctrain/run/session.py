@@ -8,7 +8,14 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from hpctrain.access import Access
-from hpctrain.errors import CommunicationError, DeadlockError, HpctrainError, SharedMemoryError, StoreUnavailableError
+from hpctrain.errors import (
+    CommunicationError,
+    DeadlockError,
+    HpctrainError,
+    InputError,
+    SharedMemoryError,
+    StoreUnavailableError,
+)
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.supervision import tell_failure
@@ -18,6 +25,8 @@ from hpctrain.resilience.node_flights import NodeFlights, is_on_local_disk
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.run.reporters.rank_log import HeldLog, log_file
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.decision import Start, check_unchanged
+from hpctrain.start.evidence import read_evidence
 from hpctrain.whole_file import write_json
 
 log = logging.getLogger("hpctrain")
@@ -41,18 +50,23 @@ class Session:
         self.world, self.run_dir = world, run_dir
         self.strategy = ""
         self.owns_summary = False
+        self._is_first = True
         self._flights: NodeFlights | None = None
 
-    def open(self, settings: RunSettings, until_the_end: ExitStack) -> RunDir:
+    def open(self, settings: RunSettings, start: Start, until_the_end: ExitStack) -> RunDir:
         """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks."""
         group, access = self.world.group, settings.run.access
+        self._is_first = start.is_first
         until_the_end.enter_context(access.umask())
 
         def create() -> RunDir | None:
             if group.rank:
                 return None
-            created = RunDir.open(settings.run)
+            decided = {"dir": str(start.run.path) if start.run else "", "resume": start.resume_setting}
+            created = RunDir.open(settings.run.model_copy(update=decided))
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
+            check_unchanged(start, read_evidence(created.path))
+            created.remove_empty_checkpoints()
             created.remove_partial_files()
             created.remove_flights()
             if access.lacks_acl(created.path):
@@ -124,7 +138,8 @@ class Session:
         tell_failure(str(summary["error"]), exit_code(error))
         if run_dir is None:
             return summary
-        writes = self.owns_summary or not run_dir.summary.exists()
+        is_refused = isinstance(error, InputError) and not self._is_first
+        writes = self.owns_summary or not (is_refused or run_dir.summary.exists())
         if isinstance(error, StoreUnavailableError):  # one rank counts this start
             before = earlier_summary(run_dir)
             summary = without_progress(before, summary)

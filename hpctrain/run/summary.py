@@ -13,6 +13,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.outage import STARTS, earlier_summary
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.whole_file import write_json
 
 _MOST_PLACES = 4  # maximum number of places in a line
 
@@ -85,10 +86,19 @@ def _named(noun: str, numbers: Collection[int]) -> str:
 
 def as_it_ended(run_dir: RunDir, summary: dict[str, Any], note: Callable[[str], None]) -> dict[str, Any]:
     """The summary of a run without steps: it may have evaluated, and times are those of the last steps."""
-    before = {name: value for name, value in earlier_summary(run_dir).items() if name not in ("error", STARTS)}
+    before = {
+        name: value for name, value in earlier_summary(run_dir).items() if name not in ("error", "backup_error", STARTS)
+    }
     if before.get("status") in ("completed", "preempted") and before.get("steps") == summary["steps"]:
         note("this run made no steps: the times in the summary are those of the previous run")
         of_now = ("status", "data", "final", "weights_sha256", "best", "early_stopping", "ema", "privacy")
         kept = {name: value for name, value in before.items() if name in summary or name not in of_now}
         return {**kept, **{name: summary[name] for name in of_now if name in summary}}
     return summary
+
+
+def note_backup_error(run_dir: RunDir, problem: str) -> None:
+    """Add to summary.json why the last checkpoint has no backup; an empty `problem` removes that."""
+    summary = earlier_summary(run_dir)
+    if summary and summary.pop("backup_error", "") != problem:
+        write_json(run_dir.summary, {**summary, "backup_error": problem} if problem else summary)

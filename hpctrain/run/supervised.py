@@ -14,13 +14,14 @@ from hpctrain.checkpoint.storage import Location
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.supervision import PROGRESS, OpenedRun, Supervision, version_of
 from hpctrain.run.reporters.reporter import Reporter, RunInfo, StepRecord
+from hpctrain.run_dir.identity import Statement
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 
 # Slow to import, and without an effect that depends on when they are.
 _IMPORTED_AHEAD = re.compile(
     r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
-    r"|hpctrain\.(train|run|parallel|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
+    r"|hpctrain\.(train|run|start|parallel|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
 )
 
 
@@ -28,16 +29,30 @@ class SupervisedRun(Reporter):
     """All ranks create one when the run has found its checkpoint; that of rank 0 is a reporter."""
 
     def __init__(
-        self, supervision: Supervision, settings: RunSettings, run_dir: RunDir, state: Mapping[str, Any], rank: int
+        self,
+        supervision: Supervision,
+        settings: RunSettings,
+        run_dir: RunDir,
+        statement: Statement,
+        state: Mapping[str, Any],
+        rank: int,
     ) -> None:
         """`state`: that of the checkpoint; empty without one."""
         self._supervision, self._run_dir, self._is_staged = supervision, run_dir, settings.run.stage != "none"
         self._step, self._saved, self._descriptor = 0, state.get("step", 0), -1
         self._history, self._step_seconds = RestartHistory(0.0), 0.0
         versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
-        resumes = settings.run.resume in ("no", "auto")
-        self._run = OpenedRun(str(run_dir.path.resolve()), resumes, *versions, settings.comm.stall_seconds)
-        self._run.private, self._run.group = settings.run.private, settings.run.group
+        self._run = OpenedRun(
+            str(run_dir.path.resolve()),
+            *versions,
+            settings.comm.stall_seconds,
+            private=settings.run.private,
+            group=settings.run.group,
+            key_file=settings.checkpoint.key_file,
+            key_command=settings.checkpoint.key_command,
+            statement=statement.model_dump(),
+            outwaits_stalls="stall_action" in settings.comm.model_fields_set and settings.comm.stall_action == "report",
+        )
         place = len(supervision.runs)
         supervision.runs.append(self._run)
         supervision.link_files_of_mpi()
@@ -49,7 +64,8 @@ class SupervisedRun(Reporter):
         supervision.mark(run_dir.supervised.absolute() if supervision.memory else None)
         first_start = RestartHistory(time.time() if place else orders.began, first_step=self._saved)
         self._history = RestartHistory.read(run_dir) or first_start
-        self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted == place)
+        names = [self._run.dir] if place else [self._run.dir, ""]
+        self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted in names)
         self._history.continue_from(self._saved)
         self._history.write(run_dir)
         began, seconds = state.get("step_seconds_since", (0.0, 0.0))
@@ -91,9 +107,18 @@ class SupervisedRun(Reporter):
         """A restart can continue from this step. Any rank."""
         self._saved = max(self._saved, step)
         self._write_progress()
-        if not self._run.resumes and self._descriptor >= 0:
-            self._run.resumes = True
+
+    def saved_snapshot(self, step: int) -> None:
+        """The same for one in the memory of the nodes, which the supervisor saves if it gives up. Any rank."""
+        self.saved(step)
+        if not self._run.has_snapshots and self._descriptor >= 0:
+            self._run.has_snapshots = True
             self._supervision.write_runs()
+
+    def ended_unchanged(self, status: str) -> None:
+        """The start has written no summary. Rank 0."""
+        self._run.status = status
+        self._supervision.write_runs()
 
     def close(self) -> None:
         """At the end of the run."""

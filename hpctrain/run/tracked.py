@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
+from hpctrain.checkpoint.publish import not_finite_error
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import take_snapshot
 from hpctrain.collectives.group import Group
@@ -24,6 +25,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.state import Segment, shards
 from hpctrain.run.checkpoint_saver import Snapshots
 from hpctrain.run.model_state import ArraysBelow, ModelState
+from hpctrain.run.not_finite import nan_parameters, not_finite_parts
 from hpctrain.run.state_tree import Arrays, decode, encode
 from hpctrain.run.stateful import Stateful, global_generators, on_present_devices, seed_generator, stateful
 from hpctrain.run.tracked_model import TrackedModel, tracked_model
@@ -55,6 +57,7 @@ class TrackedState:
         self._models: dict[str, TrackedModel] = {}
         self._at_start = {name: _digest(encode(one.get(), name)) for name, one in global_generators().items()}
         self._generators: dict[str, Any] = {}  # their states in the checkpoint
+        self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
 
     @property
     def models(self) -> list[TrackedModel]:
@@ -80,6 +83,27 @@ class TrackedState:
             self._ranks.each(partial(self._check, name))
             if self._checkpoint and is_new[name]:
                 self._ranks.each(partial(self._restore, self._checkpoint, name))
+            if name not in self._models:
+                self._not_finite[name] = {*not_finite_parts(self._stateful(name).get())}
+
+    def find_diverged(self, step: int) -> list[str]:
+        """The objects that have got values that are not finite; each only once, since a loss may be among them.
+
+        Raises NonFiniteLossError if they are certainly weights, as a save does for those of a distributed model.
+        """
+        diverged, weights = [], []
+        for name, before in self._not_finite.items():
+            if name not in self._models and not before.issuperset(not_finite_parts(self._stateful(name).get())):
+                diverged.append(name)
+                weights += [f"{name}.{parameter}" for parameter in nan_parameters(self.objects[name])]
+        of_all = self._ranks.gather((diverged, weights[:1]))
+        for _, names in of_all:
+            if names:
+                raise not_finite_error(step, names)
+        diverged = sorted({name for names, _ in of_all for name in names})
+        for name in diverged:
+            del self._not_finite[name]
+        return diverged
 
     def _is_part_of_model(self, name: str) -> bool:
         """Whether it is saved with a model that is tracked under an earlier name."""

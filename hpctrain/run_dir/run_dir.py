@@ -3,6 +3,7 @@
     runs/<job>/latest -> 2026-11-21T10-15-30
     runs/<job>/2026-11-21T10-15-30/
       job.json          every setting; see `job/record.py`
+      identity.json     the id of the run, and its parent; see `identity.py`
       environment.json  versions, nodes, GPUs, git
       preparation.npz   preparation of samples for the model
       run.json          ranks, model, data, number of steps; written when training begins
@@ -20,6 +21,7 @@
       logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
+      set-aside/1/      what a roll-back has left behind; see `set_aside.py`
       .supervised       while a supervisor would start the run again
       .lock             held by the job that writes here: see `launch/directory_lock.py`
 
@@ -50,6 +52,9 @@ RUNS = Path("runs")
 LATEST = "latest"
 """The link to the newest run of a job."""
 
+STAMP = "%Y-%m-%dT%H-%M-%S"
+"""The name of a new run directory."""
+
 
 @dataclass(frozen=True)
 class RunDir:
@@ -60,13 +65,11 @@ class RunDir:
 
     @classmethod
     def open(cls, run: Run) -> RunDir:
-        """The directory for these settings, created if it does not exist. Only rank 0.
+        """The directory run.dir, or without that setting a new one; created if it does not exist. Only rank 0.
 
-        It is run.dir if that is set; for run.resume=auto the newest run of this job with a checkpoint; otherwise, or if
-        there is none, a new one. Raises EnvironmentProblem if it cannot be created, and see `trust.py`.
+        Raises EnvironmentProblem if it cannot be created, and see `trust.py`.
         """
-        named = cls.named(run)
-        path = named.path if named else None
+        path = Path(run.dir) if run.dir else None
         try:
             opened = cls(path) if path else cls(_new(RUNS / run.name, datetime.now(), run.access))
             opened._check_continued(run)  # before the permissions change
@@ -97,31 +100,33 @@ class RunDir:
 
     def _entries(self) -> Iterator[Path]:
         """The user may keep other files here."""
-        yield from (self.job, self.backup, *self.backed_up, self.path / ".lock")
+        yield from (self.job, self.identity, self.backup, *self.backed_up, self.path / ".lock")
         yield from (self.steps, self.curves, self.pipeline, self.trace, self.prometheus)
-        yield from (self.checkpoints, self.stalls.parent, self.tensorboard, self.mlflow, self.wandb)
+        yield from (self.checkpoints, self.stalls.parent, self.tensorboard, self.mlflow, self.wandb, self.set_aside)
 
-    @classmethod
-    def named(cls, run: Run) -> RunDir | None:
-        """The directory that these settings name, which may not exist yet; None: they ask for a new one."""
-        if not run.dir:
-            return cls.newest(run.name) if run.resume == "auto" else None
-        path = Path(run.dir)
-        if run.resume == "auto" and path.name == LATEST and not path.exists():  # a copy may lack the link
-            return cls._newest_in(path.parent) or cls(path)
-        return cls(path)
+    def make_latest(self) -> None:
+        """Point the link beside the directory to it."""
+        partial = self.path.with_name(f".{LATEST}.{os.getpid()}")
+        with contextlib.suppress(OSError):  # not every file system has symbolic links
+            partial.symlink_to(self.path.name)
+            os.replace(partial, self.path.with_name(LATEST))
+        with contextlib.suppress(OSError):
+            partial.unlink()  # it is left if a copy has made a directory of the link
 
-    @classmethod
-    def newest(cls, name: str) -> RunDir | None:
-        """The newest run directory of the job `name` with a checkpoint, complete or not; None if there is none."""
-        return cls._newest_in(RUNS / name)
+    @property
+    def identity(self) -> Path:
+        """See `identity.py`."""
+        return self.path / "identity.json"
 
-    @classmethod
-    def _newest_in(cls, folder: Path) -> RunDir | None:
-        for path in sorted(folder.glob("[0-9]*"), key=_age, reverse=True):
-            if cls(path).has_checkpoint:
-                return cls(path)
-        return None
+    @property
+    def set_aside(self) -> Path:
+        """See `set_aside.py`."""
+        return self.path / "set-aside"
+
+    def set_aside_runs(self) -> list[RunDir]:
+        """The run directories in that folder, from the oldest."""
+        paths = [path for path in self.set_aside.glob("*/") if path.name.isdecimal()]
+        return [RunDir(path) for path in sorted(paths, key=lambda path: int(path.name))]
 
     @property
     def job(self) -> Path:
@@ -175,7 +180,7 @@ class RunDir:
 
     @property
     def backed_up(self) -> tuple[Path, ...]:
-        """The files that a backup takes along, besides the checkpoints and job.json."""
+        """The files that a backup takes along, besides the checkpoints, job.json and identity.json."""
         return self.environment, self.preparation, self.begin, self.metrics, self.summary, self.restarts
 
     @property
@@ -224,6 +229,11 @@ class RunDir:
         return self.path / "wandb"
 
     @property
+    def dashboard_ids(self) -> tuple[Path, ...]:
+        """The files with the ids of the run in MLflow and in Weights & Biases."""
+        return self.mlflow / "run.json", self.wandb / "run.json"
+
+    @property
     def checkpoints(self) -> Path:
         """The folder of the checkpoints."""
         return self.path / "checkpoints"
@@ -244,6 +254,12 @@ class RunDir:
             if path.suffixes[0] in (".json", ".jsonl", ".npz", ".png", ".prom"):  # an export may be under way
                 with contextlib.suppress(OSError):
                     path.unlink()
+
+    def remove_empty_checkpoints(self) -> None:
+        """The folders that a purge of files has left. Only the holder of the lock."""
+        for name in self.storage.names():
+            with contextlib.suppress(OSError):
+                (self.checkpoints / name).rmdir()
 
     def rank_log(self, rank: int) -> Path:
         """The log of one rank, with the traceback of its failure."""
@@ -275,7 +291,7 @@ class RunDir:
 
 def _new(folder: Path, now: datetime, access: Access) -> Path:
     """Make a directory named after the time, with a number if runs start in the same second."""
-    stamp = now.strftime("%Y-%m-%dT%H-%M-%S")
+    stamp = now.strftime(STAMP)
     number = 1
     while True:
         path = folder / (stamp if number == 1 else f"{stamp}-{number}")
@@ -285,21 +301,6 @@ def _new(folder: Path, now: datetime, access: Access) -> Path:
         except FileExistsError:
             number += 1
         else:
-            _point_latest_to(path)
+            if not (folder / LATEST).exists():  # else only a start that is not refused takes the link
+                RunDir(path).make_latest()
             return path
-
-
-def _point_latest_to(path: Path) -> None:
-    partial = path.with_name(f".{LATEST}.{os.getpid()}")
-    with contextlib.suppress(OSError):  # not every file system has symbolic links
-        partial.symlink_to(path.name)
-        os.replace(partial, path.with_name(LATEST))
-    with contextlib.suppress(OSError):
-        partial.unlink()  # it is left if a copy has made a directory of the link
-
-
-def _age(path: Path) -> tuple[str, int]:
-    """Sorts run directories by time: "...-30" before "...-30-2" before "...-30-10"."""
-    parts = path.name.split("-")
-    number = parts[5] if len(parts) == 6 else ""
-    return "-".join(parts[:5]), int(number) if number.isdecimal() else 1

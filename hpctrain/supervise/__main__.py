@@ -18,10 +18,9 @@ from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import validate
 from hpctrain.job.source import JobSource
-from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes
+from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes, submitted_job_text
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
-from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.supervise.launch import Program
 from hpctrain.supervise.supervisor import RestartPolicy, Supervisor
 from hpctrain.supervise.sweep import memory_of
@@ -90,11 +89,8 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     request = parse(script.settings(given.job) if script else given.job)
     settings, named = list(request.overrides), JobSource(None, request.overrides, is_empty=True)
     run_dir = named.value("run.dir")
-    with_file = JobSource(Path(request.job), request.overrides) if request.job else named
-    may_be_restored = with_file.value("checkpoint.backup") and "run.resume" not in with_file.given
-    is_told = "run.resume" in named.given
-    if run_dir and (may_be_restored or _continues(RunDir(Path(run_dir).expanduser()), is_told=is_told)):
-        settings.append("run.resume=auto")
+    submitted = submitted_job_text()
+    with_file = JobSource(Path(request.job), request.overrides, text=submitted) if request.job else named
     python = _command("--python", given.python) or [sys.executable]
     if script:
         script.partial_job(settings)
@@ -102,11 +98,10 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
         words = script.words[len(script.options) :]
         program = Program(launcher, [*python, *script.options], words, {SETTINGS: shlex.join(settings)}, True)
     else:
-        program = Program(
-            launcher, python, ["-m", "hpctrain.train", *filter(None, [request.job]), *settings], {}, False
-        )
+        words = ("-m", "hpctrain.train", *filter(None, [request.job]), *settings)
+        program = Program(launcher, python, words, {}, False, with_file.text if request.job else None)
     standby = not nodes and not _sets_variables(script) if given.standby is None else given.standby
-    after_stalls = "comm.stall_action=report" not in settings and given.restarts != 0
+    after_stalls = given.restarts != 0
     policy = RestartPolicy(given.ranks, given.min_ranks, given.spare_nodes, given.restarts, standby, after_stalls)
     name = secrets.token_hex(8)
     is_here = launcher[0] == LOCAL
@@ -136,11 +131,6 @@ def _command(option: str, text: str) -> list[str]:
         return shlex.split(text)
     except ValueError as error:
         raise InputError(f"{option} cannot be read: {error}; write it as in a shell") from None
-
-
-def _continues(run_dir: RunDir, *, is_told: bool) -> bool:
-    """The same command continues its run, as after a requeue. Its run.resume only holds until there is a checkpoint."""
-    return run_dir.has_checkpoint if is_told else run_dir.checkpoints.exists()
 
 
 def _sets_variables(script: UserScript | None) -> bool:

@@ -35,6 +35,7 @@ class Program:
         words: the arguments of Python.
         variables: for the environment of each rank.
         is_script: a user's script goes on after its run, unlike a job.
+        job_text: see `Orders`.
     """
 
     launcher: Sequence[str]
@@ -42,6 +43,7 @@ class Program:
     words: Sequence[str]
     variables: Mapping[str, str]
     is_script: bool
+    job_text: str | None = None
 
 
 @dataclass(frozen=True)

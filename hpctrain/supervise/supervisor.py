@@ -15,7 +15,7 @@ import shutil
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +23,14 @@ from hpctrain.access import Access
 from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.errors import HpctrainError, InputError, Preempted
+from hpctrain.launch.environment import slurm_restarts
 from hpctrain.launch.supervision import OpenedRun, Orders, Supervision, version_of
 from hpctrain.printable import say
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.supervise.guard import Guard
+from hpctrain.supervise.known_runs import KnownRuns
 from hpctrain.supervise.launch import ForkServer, Launch, Program, RankPlacement
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.stalls import StallCheck
@@ -40,6 +42,8 @@ STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, Hpctrain
 
 _OWN_CODES = range(126)  # launchers report signals with others
 _WITHOUT_RUN = "the script has not opened a hpctrain.Run or called hpctrain.fit: see docs/own_loop.md"
+_RESCUE = ("-m", "hpctrain.run.rescue")
+_SECONDS_TO_RESCUE = 1800.0
 _LOOK_SECONDS = 0.2
 _FAILURE_SECONDS = 0.02  # between looks at only the file of a failure
 _ASK_SECONDS = 2.0  # a stop request is repeated, because ranks that are still starting ignore it
@@ -97,6 +101,8 @@ class Outcome:
         runs, summary = files.read_runs(), None
         if runs and version_of(path := RunDir(Path(runs[-1].dir)).summary) != runs[-1].old_summary:
             summary = read_json_object(path)
+        if runs and runs[-1].status:
+            summary = {"status": runs[-1].status}
         failure = read_json_object(files.failure_file)
         with suppress(OSError):
             if code and not failure and shutil.disk_usage(files.folder).free < _FULL_BYTES:  # no rank could tell
@@ -116,12 +122,12 @@ class Supervisor:
         """`name`: unique among supervisors; `folder`: see `Supervision`; `nodes`: of the Slurm job, with the spares."""
         self._name, self._folder, self._program, self._policy = name, folder, program, policy
         self._allocation, self._num_nodes = AllocatedNodes(name, nodes), len(nodes)
-        self._orders = Orders(began=time.time())
+        self._orders = Orders(began=time.time(), job_text=program.job_text, is_requeued=slurm_restarts() > 0)
         self._stop = StopRequest()
         self._num_launches = self._idle_starts = 0
         self._standby: Launch | None = None
-        self._reached = (1, 0)  # the number of runs, and the saved step of the last one
-        self._stalled_at: tuple[int, int] | None = None
+        self._runs = KnownRuns()
+        self._stalled_at: tuple[str, int] | None = None
         self._patience = 1.0
         self._access = Access()
         self._node_test_seconds = _SECONDS_BEFORE_NODE_TEST
@@ -138,12 +144,14 @@ class Supervisor:
                         outcome = self._attend(launch)
                     finally:
                         self._end(launch)
-                    if (code := self._judge(launch, outcome)) is not None:
-                        return code
-                    launch.files.remove_files()
-                    self._wait_for_disk(_SECONDS_FOR_THE_DISK[self._idle_starts] * _blames_disk(outcome.cause))
-                    if self._stop:
-                        return STOPPED
+                    self._note_runs(outcome)
+                    code = self._judge(launch, outcome)
+                    if code is None:
+                        launch.files.remove_files()
+                        self._wait_for_disk(_SECONDS_FOR_THE_DISK[self._idle_starts] * _blames_disk(outcome.cause))
+                    if code is not None or self._stop:
+                        self._rescue_snapshot(launch.placement, outcome)
+                        return STOPPED if code is None else code
         finally:
             self._end_standby()
             guard.watch(self._allocation.nodes)
@@ -250,8 +258,8 @@ class Supervisor:
             return f"the ranks have not connected in {_SECONDS_TO_OPEN:.0f} s"
         if outcome.runs and not outcome.status:
             stall = stalls.cause(outcome.runs[-1], (outcome.step, outcome.saved), now)
-            if stall and self._policy.after_stalls:
-                if self._stalled_at == (place := (len(outcome.runs), outcome.step or outcome.saved)):
+            if stall and self._policy.after_stalls and not outcome.runs[-1].outwaits_stalls:
+                if self._stalled_at == (place := (outcome.runs[-1].dir, outcome.step or outcome.saved)):
                     self._patience *= 10  # it may be the pace of the program, such as an evaluation on one rank
                 self._stalled_at = place
                 return stall
@@ -284,7 +292,8 @@ class Supervisor:
         if outcome.status == "preempted" or (code == STOPPED and outcome.status != "failed"):
             return STOPPED
         is_refused = code == BAD_INPUT or (code != 0 and outcome.failure.get("exit_code") == BAD_INPUT)
-        if is_refused and not (self._orders.runs and _blames_disk(_error_of(outcome))):  # that disk has worked before
+        has_worked = self._orders.restarts and self._orders.runs  # with this disk
+        if is_refused and not (has_worked and _blames_disk(_error_of(outcome))):
             if launch.placement.ranks < policy.ranks and not outcome.step:
                 return _said(f"the run cannot be continued on {launch.placement.ranks} ranks", STOPPED)
             return BAD_INPUT
@@ -308,15 +317,29 @@ class Supervisor:
         """Without the spares."""
         return [node for node in lost if node in (launch.placement.nodes or lost)]
 
+    def _note_runs(self, outcome: Outcome) -> None:
+        """For the next launch; and count this one if it has made no progress."""
+        has_progress = self._runs.add(outcome.runs, outcome.saved, outcome.status)
+        self._idle_starts = 0 if has_progress else self._idle_starts + 1
+        self._orders.runs = [*map(asdict, self._runs.in_order)]
+
+    def _rescue_snapshot(self, placement: RankPlacement, outcome: Outcome) -> None:
+        """The supervisor ends, and the snapshots with it."""
+        if outcome.lost or not self._runs.has_unsaved_snapshot:
+            return
+        self._end_standby()
+        files = self._next_files()
+        try:
+            files.write_orders(self._orders)
+            launch = Launch(self._name, files, replace(self._program, words=_RESCUE), placement)
+        except HpctrainError as error:
+            _said(f"the newest snapshot is not saved: {error}")
+            return
+        launch.exit_code(_SECONDS_TO_RESCUE)
+        launch.end()
+
     def _after_failure(self, outcome: Outcome) -> int | None:
         policy, orders = self._policy, self._orders
-        for place, run in enumerate(outcome.runs):
-            known = orders.runs[place]["ranks_per_replica"] if place < len(orders.runs) else 1
-            kept = {"dir": run.dir, "resumes": run.resumes, "ranks_per_replica": max(known, run.ranks_per_replica)}
-            orders.runs[place : place + 1] = [kept]
-        reached = (len(outcome.runs), outcome.saved)
-        self._idle_starts = 0 if reached > self._reached else self._idle_starts + 1
-        self._reached = max(reached, self._reached)
         ranks = self._placement().ranks
         if ranks < policy.min_ranks:
             return _said(f"{outcome.cause}; --min-ranks is {policy.min_ranks}, and the rest holds {ranks}", STOPPED)
@@ -327,7 +350,7 @@ class Supervisor:
         if self._stop:
             return STOPPED
         restart = Restart(time.time(), outcome.cause, outcome.step, ranks)
-        orders.restarts.append((max(0, len(orders.runs) - 1), asdict(restart)))
+        orders.restarts.append((orders.runs[-1]["dir"] if orders.runs else "", asdict(restart)))
         _said(f"{outcome.cause}; restart {len(orders.restarts)}, on {ranks} rank{'s' * (ranks > 1)}")
         return None
 
@@ -349,7 +372,7 @@ class Supervisor:
         run_dir = RunDir(Path(runs[-1]["dir"]))
         before = read_json_object(run_dir.summary) or {}
         history = RestartHistory.read(run_dir) or RestartHistory(self._orders.began)
-        history.add(Restart(**fields) for place, fields in self._orders.restarts if place == len(runs) - 1)
+        history.add(Restart(**fields) for where, fields in self._orders.restarts if where in (runs[-1]["dir"], ""))
         if before.get("status") != "completed":
             if begun := read_json_object(run_dir.begin):  # by this `watch` knows to which start a summary belongs
                 before["startup_seconds"] = begun.get("startup_seconds")

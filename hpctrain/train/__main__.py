@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from hpctrain.job.settings import Job
     from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
-    from hpctrain.run_dir.continued_job import BackedUpRecord, LoadedJob
+    from hpctrain.start.load import LoadedJob
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -61,7 +61,7 @@ def _refuse(error: HpctrainError, prints: bool) -> int:
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
     from hpctrain.train.deferred_backup import DeferredBackup
 
-    backup = DeferredBackup(lambda find: _load(request, launcher, find))
+    backup = DeferredBackup(lambda asks: _load(request, launcher, asks_backup=asks))
     try:
         loaded: LoadedJob | HpctrainError = backup.before_joining(launcher.size)
     except HpctrainError as error:
@@ -133,17 +133,18 @@ def _start_ranks(job: Job, launcher: Launcher) -> int | None:
         return _refuse(error, launcher.rank == 0)
 
 
-def _load(request: ParsedArguments, launcher: Launcher, from_backup: BackedUpRecord) -> LoadedJob:
-    from hpctrain.launch.supervision import restart_settings
+def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) -> LoadedJob:
+    from hpctrain.launch.supervision import current_orders
     from hpctrain.run.reporters.exports import check_installed
-    from hpctrain.run_dir.continued_job import load_continued
+    from hpctrain.start.load import load_continued
 
     loaded = load_continued(
         request.job,
-        [*request.overrides, *restart_settings()],
+        request.overrides,
         launcher.size if launcher.launched else None,
         by_mpi=launcher.launched and launcher.name != LOCAL,
-        from_backup=from_backup,
+        orders=current_orders(),
+        asks_backup=asks_backup,
     )
     if launcher.rank == 0:  # only rank 0 writes metrics
         check_installed(loaded.job.run.metrics_to)

@@ -70,6 +70,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         "world_size": group.size,
         "strategy": job.parallel.strategy,
         "data": {**part.data.fingerprint},
+        "test_data": part.data.test_fingerprint,
         **position_keys(job.data, job.run.seed, job.optimizer.name, batch_size, len(part.data.train)),
         **part.state,
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),

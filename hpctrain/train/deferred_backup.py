@@ -6,12 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from operator import attrgetter
 
-from hpctrain.backup.restore import backed_up_record
 from hpctrain.errors import HpctrainError, SettingsError
 from hpctrain.job.describe import written
-from hpctrain.job.settings import Run
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.run_dir.continued_job import BackedUpRecord, LoadedJob
+from hpctrain.start.load import LoadedJob
 
 MOST_ASKING = 64
 """Up to this number of ranks, each asks before it joins the others."""
@@ -22,25 +20,25 @@ _FOR_JOINING = ("run.threads", "training.reproducible", "comm.tuning_file", "com
 class DeferredBackup:
     """Loads a job before the ranks join, and again afterwards if a backup has settings for it."""
 
-    def __init__(self, load: Callable[[BackedUpRecord], LoadedJob]) -> None:
+    def __init__(self, load: Callable[[bool], LoadedJob]) -> None:
+        """`load` is told whether it may ask the store."""
         self._load = load
-        self._questions: list[tuple[Run, str]] = []
+        self._is_deferred = False
 
     def before_joining(self, num_ranks: int | None) -> LoadedJob:
         """Raises InputError."""
         if (num_ranks or 0) > MOST_ASKING:
             with suppress(HpctrainError):  # the given settings may be incomplete without the recorded ones
-                return self._load(lambda run, place: self._questions.append((run, place)))
-            self._questions.clear()
-        return self._load(backed_up_record)
+                loaded = self._load(False)
+                self._is_deferred = True
+                return loaded
+        return self._load(True)
 
     def after_joining(self, loaded: LoadedJob, ranks: RankGroup) -> LoadedJob:
         """The job, given that of `before_joining`. All ranks; raises InputError on all."""
-        asks = ranks.rank == 0 and self._questions
-        record = ranks.collect(lambda: backed_up_record(*self._questions[0]) if asks else None)[0]
-        if record is None:
+        restored = ranks.once(lambda: self._load(True) if self._is_deferred else None)
+        if not (restored and restored.start.run and restored.start.run.has_backup):
             return loaded
-        restored = ranks.each(lambda: self._load(lambda *_: record))
         ranks.each(lambda: _check_joined(loaded, restored))
         return restored
 

@@ -8,20 +8,20 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import Any
 
-from hpctrain.backup.restore import backed_up_record
 from hpctrain.errors import HpctrainError, ModelError, Preempted, SettingsError
 from hpctrain.job.command_line import parse
 from hpctrain.launch.cores import set_threads
-from hpctrain.launch.environment import detect_launcher
+from hpctrain.launch.environment import detect_launcher, given_settings
+from hpctrain.launch.supervision import current_orders
 from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
-from hpctrain.run.outer_settings import outer_settings
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run_dir.continued_job import LoadedJob, load_continued
+from hpctrain.start.load import LoadedJob, load_command
+from hpctrain.start.request import Command
 from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of
-from hpctrain.train.task import Task
+from hpctrain.train.task import Task, arguments_of
 
 
 @dataclass(frozen=True)
@@ -81,14 +81,22 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
     if others := [setting for setting in settings if not isinstance(setting, str | Path)]:
         raise SettingsError(f'a setting is a text such as "training.epochs=3", not {others[0]!r}')
     own = [*map(str, settings)]
-    request, kind = parse([*own, *outer_settings(own)]), type(task)
+    outer = given_settings()
+    request, kind = parse([*own, *outer]), type(task)
     module = Path(sys.argv[0]).stem if kind.__module__ == "__main__" else kind.__module__
     if not (module.isascii() and all(map(str.isidentifier, module.split(".")))):  # such as train-v2.py
         module = "__main__"
     name = [] if request.job else [f"run.name={kind.__name__.strip('_').lower()}"]
-    overrides = [f"task.factory={module}:{kind.__name__}", *name, *request.overrides]
+    command = Command(
+        job_file=Path(request.job) if request.job else None,
+        outer=parse(outer).overrides,
+        own=[f"task.factory={module}:{kind.__name__}", *name, *parse(own).overrides],
+        task=kind.__name__,
+        arguments=arguments_of(task),
+        orders=current_orders(),
+    )
     if joined() is None:  # these settings only have an effect in the first call
-        backup = DeferredBackup(lambda find: load_continued(request.job, overrides, from_backup=find))
+        backup = DeferredBackup(lambda asks: load_command(command, asks_backup=asks))
         first = backup.before_joining(detect_launcher().size)
         comm = first.job.comm
         init(comm.tuning_file, device_path=comm.device_path, thread_level=comm.thread_level)
@@ -96,7 +104,7 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
     world = joined_world()
 
     def load() -> LoadedJob:
-        loaded = load_continued(request.job, overrides, world.group.size, by_mpi=True, from_backup=backed_up_record)
+        loaded = load_command(command, world.group.size, by_mpi=True)
         check_installed(loaded.job.run.metrics_to)
         if loaded.job.run.local_ranks or loaded.job.run.stage != "none":
             raise SettingsError(
@@ -105,4 +113,4 @@ def _load(task: Task, settings: tuple[str, ...]) -> LoadedJob:
             )
         return loaded
 
-    return world.ranks.collect(lambda: None if world.group.rank else load())[0]  # type: ignore[return-value]
+    return world.ranks.once(load)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -13,16 +12,15 @@ from hpctrain.job.settings import Job
 from hpctrain.job.unused import notes_on_unused
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.launch.world import World
-from hpctrain.run.outer_settings import how_to_continue
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
-from hpctrain.run.run import Run, write_arrays
+from hpctrain.run.run import Run
 from hpctrain.run.timing.pipeline_bubble import find_bubble
-from hpctrain.run_dir.continued_job import LoadedJob
+from hpctrain.start.load import LoadedJob
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.initial_weights import load_initial_weights
-from hpctrain.train.resume import first_release_settings, resume, with_order_of
+from hpctrain.train.resume import check_same_task, first_release_settings, resume, with_order_of
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 
@@ -42,6 +40,7 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
 
     `task`: in place of the result of `task.factory`. A failure is written to the run directory, and raised.
     """
+    run.loaded = run.session.world.ranks.once(lambda: loaded)  # other ranks may see older files
     try:
         with run:
             try:
@@ -67,7 +66,12 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     job = asked.model_copy(update={"parallel": trainer.parallel})  # with what was chosen automatically
     run.session.strategy = job.parallel.strategy
     if checkpoint is not None:
-        notes += resume(trainer, checkpoint, changed=job.data.changed, is_newest=job.run.resume == "auto")
+        start = run.loaded.start
+        notes += check_same_task(run.loaded, trainer, checkpoint)
+        only_evaluates = start.has_saved and checkpoint.step >= trainer.total_steps
+        notes += resume(
+            trainer, checkpoint, changed=job.data.changed, is_newest=only_evaluates or not start.loads_other_run
+        )
     elif job.training.initial_weights:
         notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module),)
     if run.privacy:
@@ -77,11 +81,9 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
-    if run.world.rank == 0 and trainer.data.preparation:
-        write_arrays(run.run_dir.preparation, trainer.data.preparation, run.run_dir.key)
-    run.describe(record_content(job, asked))
+    run.describe(record_content(job, asked), trainer.data.preparation)
     info = run_info(trainer, (*staged.notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
-    run.begin(info if task is None else replace(info, how_to_continue=how_to_continue(job.run, run.dir)))
+    run.begin(info)
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
     bubble = None if run.quick_stop else find_bubble(trainer.plan, job.parallel, run.timer.passes)

@@ -45,7 +45,6 @@ def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dic
         **_forecast(trainer, totals, trainer.step - first_step),
         **({"weights_sha256": trainer.weights_sha256} if trainer.weights_sha256 else {}),
         **({"trial_step_seconds": trainer.trial_steps} if trainer.trial_steps else {}),
-        **({"best": trainer.best.summary()} if trainer.best else {}),
         **({"ema": trainer.training.ema} if trainer.average else {}),
         **({"early_stopping": trainer.early_stop} if trainer.early_stop else {}),
         **(trainer.balance.report() if trainer.balance else {}),

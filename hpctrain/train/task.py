@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from hpctrain.errors import ModelError
 
@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
     from hpctrain.run.run import Run
 
+_ARGUMENTS = "_hpctrain_arguments"
+
 
 class Task:
     """Your model, data and loss, for `task.factory` in a job file, or for `hpctrain.fit`: see docs/tasks.md.
@@ -19,6 +21,16 @@ class Task:
     Define `model`, `datasets` and `loss`; all else is optional. Every rank makes a task, and calls these methods with
     its own samples. A task with `state_dict()` and `load_state_dict()` is part of each checkpoint.
     """
+
+    def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
+        """Notes the arguments, by which `fit` tells the runs of one class apart."""
+        from hpctrain.train.task_arguments import describe_arguments  # NumPy must wait for the number of threads
+
+        if (arguments or options) and cls.__init__ is object.__init__:
+            raise TypeError(f"{cls.__name__}() takes no arguments")
+        task = super().__new__(cls)
+        vars(task)[_ARGUMENTS] = describe_arguments(cls, arguments, options)
+        return task
 
     def model(self) -> torch.nn.Module:
         """A new model, on the CPU. The random generators are seeded with `run.seed` before."""
@@ -116,3 +128,8 @@ def overrides(task: Task | type[Task], method: str) -> bool:
     """Whether the task defines this method itself."""
     found = getattr(task, method)
     return getattr(found, "__func__", found) is not getattr(Task, method)
+
+
+def arguments_of(task: Task) -> dict[str, str]:
+    """Those with which it was created: see `describe_arguments`."""
+    return dict(vars(task).get(_ARGUMENTS, {}))

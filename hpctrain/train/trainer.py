@@ -129,7 +129,9 @@ class Trainer:
             has_test = self.test_loader(self.plan.axes["data"]) is not None
             names = [*_named("test", means if has_test else {}), *_named("train", {} if run.privacy else means)]
         if run.settings.checkpoint.keep_best:
-            self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms)
+            test_data = self.data.test_fingerprint
+            self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms, test_data)
+            run.watch_best(self.best)
         return Plateaus(self.training, self.schedule, names, terms)
 
     @property
@@ -145,14 +147,11 @@ class Trainer:
     def start_at(self, step: int, state: Mapping[str, Any], *, is_newest: bool) -> None:
         """Continue an earlier run after this number of steps.
 
-        `state`: that of its checkpoint. `is_newest`: whether this checkpoint is the last one written in this run
-        directory.
+        `state`: that of its checkpoint. `is_newest`: whether the run directory needs no copy of that checkpoint.
         """
         self.run.num_steps = step
         epoch, self._is_ended = state.get("epoch", {}), bool(state.get("is_ended"))
         self._plateaus.load(state)
-        if self.best:
-            self.best.load(step)
         if is_newest and not self.run.saver.is_from_snapshot:
             self.run.saver.saved_step = step
         if epoch.keys() == {*self.engine.metrics, "samples"} and not self.run.privacy:  # older versions have others
@@ -203,7 +202,7 @@ class Trainer:
             stopped = self._evaluate_and_hash(stopped)
         if (error := self.read_error) and (self.step == first_step or isinstance(error, InputError)):
             if self.step:
-                error.args = (f"{error}. The run is saved after step {self.step}: continue it with run.resume=auto",)
+                error.args = (f"{error}. The run is saved after step {self.step}",)
             raise error
         if not stopped and not self.early_stop:
             self._judge()

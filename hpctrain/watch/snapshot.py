@@ -104,7 +104,7 @@ class RunSnapshot:
         """The current epoch, from 1; 0 if the run has none. Those of a script need not have equally many steps."""
         if self.info is None:
             return 0
-        if self.info.how_to_continue or not self.info.total_steps:
+        if self.info.is_own_loop or not self.info.total_steps:
             epoch = max((int(line.get("epoch", 0)) for line in self.steps[-1:] or self.lines[-1:]), default=0)
         else:
             epoch = int(self.step / self.info.total_steps * self.info.epochs)
@@ -208,7 +208,7 @@ class Watcher:
 
 def _starts_again(snapshot: RunSnapshot, start: RunStart) -> bool:
     """Whether a job is about to continue a run that has ended. If it never gets to train, the earlier end holds."""
-    is_starting = start.number > 1 and not (start.has_begun or start.has_failed)
+    is_starting = start.number > 1 and not (start.has_begun or start.has_failed or start.has_ended)
     has_lost_ranks = any(state.ended and state.since >= start.started for state in snapshot.ranks)
     return is_starting and not has_lost_ranks and snapshot.now - snapshot.heard <= SILENT_SECONDS
 
@@ -226,6 +226,7 @@ def _info(content: dict[str, Any] | None) -> RunInfo | None:
     """From the content of run.json; None if required fields are missing."""
     names = [field.name for field in fields(RunInfo)]
     known = {name: content[name] for name in names if name in content} if content else {}
+    known.setdefault("is_own_loop", bool(content and content.get("how_to_continue")))  # its name in earlier releases
     try:
         return RunInfo(**{**known, "run_dir": Path(known["run_dir"]), "notes": tuple(known["notes"])})
     except (KeyError, TypeError):

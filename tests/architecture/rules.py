@@ -41,6 +41,7 @@ MAY_IMPORT = {
     "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
     "backup": {"job", "data", "checkpoint", "run_dir", "launch"},
+    "start": {"job", "checkpoint", "run_dir", "launch", "backup"},
     "privacy": {"layout", "arrays", "job", "comm", "collectives", "nn", "data", "encryption"},
     "doctor": {"arrays", "comm", "collectives", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
@@ -100,7 +101,7 @@ WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_
 ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
-    *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
+    *("__init__", "plan", "submit", "train.__main__", "train.run", "start.load"),  # start or describe one
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
     *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings

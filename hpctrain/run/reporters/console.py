@@ -10,11 +10,10 @@ from typing import Any, TextIO
 
 from hpctrain import formatting
 from hpctrain.checkpoint.storage import Location
-from hpctrain.printable import heading_and_rows, one_line, say, shell_line
+from hpctrain.printable import heading_and_rows, one_line, say
 from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.restarts import describe_restarts
-from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.version import __version__
 
 Rows = Iterable[tuple[str, str]]
@@ -86,9 +85,7 @@ class Console(Reporter):
             self.say("where the time went", "bold")
             self._table(shares(seconds))
         self._table([("run directory", str(self._info.run_dir))])
-        if status != "completed" and RunDir(self._info.run_dir).has_checkpoint:
-            settings = shell_line([f"run.dir={self._info.run_dir}", "run.resume=auto"])
-            self._table([("continue with", self._info.how_to_continue or f"the same command and {settings}")])
+        self._table([("continue with", summary.get("resume_with", ""))])
 
     def position(self, record: StepRecord | EvaluationRecord) -> str:
         """Step and epoch, aligned from line to line."""
@@ -123,6 +120,8 @@ def header(info: RunInfo) -> Rows:
     counts = {"step": info.total_steps, "epoch": info.epochs}
     length = ", ".join(formatting.count(number, noun) for noun, number in counts.items() if number)
     yield "batch" if batch else "length", "; ".join(filter(None, (batch, length)))
+    if info.start:
+        yield "start", info.start
     if info.first_step:
         yield "continues", f"after step {info.first_step:,}"
     if info.checkpoints:

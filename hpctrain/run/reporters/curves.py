@@ -50,6 +50,8 @@ class Curves(Reporter):
     the reporter that writes the metrics.
     """
 
+    writes_results = True
+
     def __init__(self, metrics: Path, image: Path, note: Callable[[str], None]) -> None:
         self._metrics, self._image, self._note = metrics, image, note
         self._title = ""

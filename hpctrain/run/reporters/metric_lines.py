@@ -28,6 +28,8 @@ class MetricLines(Reporter):
     Seconds and samples_per_second of a step are means since the previous line.
     """
 
+    writes_results = True
+
     def __init__(self, log_every: int) -> None:
         self._log_every = log_every
         self._last_step = 0

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.job.describe import written
+from hpctrain.job.inherit import OF_ONE_START
 from hpctrain.launch.environment import prepare_mlflow
 from hpctrain.run.reporters.credentials import in_a_line, public_settings
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
@@ -160,6 +161,7 @@ class Sender:
         if kept := self._kept():
             try:
                 self._client.update_run(kept, status="RUNNING")
+                self._tag_changes(kept)
                 self._run_id = kept
                 self._settings.clear()  # they exist already, and may not be changed
                 return
@@ -167,6 +169,13 @@ class Sender:
                 if error.error_code != "RESOURCE_DOES_NOT_EXIST":
                     raise  # otherwise it is another server than before
         self._make()
+
+    def _tag_changes(self, run_id: str) -> None:
+        """The present values of the settings that differ from the parameters."""
+        recorded = self._client.get_run(run_id).data
+        for name, value in self._settings:
+            if name not in OF_ONE_START and recorded.tags.get(name, recorded.params.get(name)) != value:
+                self._client.set_tag(run_id, name, value)
 
     def _make(self) -> None:
         name = self._mlflow.environment_variables.MLFLOW_EXPERIMENT_NAME.get() or self._name

@@ -37,7 +37,8 @@ class RunInfo:
     mesh: str = ""  # e.g. "data(2) x pipeline(2): stage 0 on node 0, stage 1 on node 1"; "" for one axis
     schedule: str = ""  # e.g. "1f1b, 8 micro-batches"; "" without a pipeline
     ranks_per_replica: int = 1
-    how_to_continue: str = ""  # of a script
+    is_own_loop: bool = False
+    start: str = ""  # the decision, e.g. "resume: ..."
     checkpoints: str = ""  # e.g. "every 100 steps, in the background"
 
 
@@ -85,6 +86,8 @@ class EvaluationRecord:
 
 class Reporter:
     """Base class of all reporters; it does nothing. Only rank 0 has reporters."""
+
+    writes_results = False  # to files or to other programs: see `HeldReports`
 
     def on_start(self, info: RunInfo) -> None:
         """Called before the first step."""

@@ -7,11 +7,13 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, fields
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
+from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.exports import as_csv
 from hpctrain.study.results import StudyRun
@@ -68,10 +70,21 @@ def _run(plan: StudyPlan, planned: PlannedRun, out: Path, launch: Launch) -> Stu
     run_dir = planned.run_dir(out).path
     if run_dir.exists():
         with hold(run_dir, "the study that started it was killed, but its ranks still run: end them, or wait for them"):
-            shutil.rmtree(run_dir)
+            _clear(RunDir(run_dir), out)
     planned.log(out).unlink(missing_ok=True)
     launch(command_of(plan, planned, out), planned.log(out))
     return read_run(plan, planned, out)
+
+
+def _clear(run_dir: RunDir, out: Path) -> None:
+    """A study times whole runs, so it resumes none. But checkpoints may be worth more than the times."""
+    if not any(run_dir.path.glob("**/checkpoints/step-*/*")):
+        shutil.rmtree(run_dir.path)
+        return
+    folder = RunDir(out).set_aside
+    folder.mkdir(exist_ok=True)
+    places = (folder / f"{run_dir.path.name}-{number}" for number in count(1))
+    run_dir.path.rename(next(place for place in places if not place.exists()))
 
 
 def _how_it_went(run: StudyRun) -> str:

@@ -12,6 +12,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
 from hpctrain.signing import verify_signature
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.task_arguments import constructor_signature
 
 _KINDS = {
     "causal_lm": "hpctrain.pretrained.torch_causal_lm:CausalLM",
@@ -25,8 +26,9 @@ _ALONE = RankGroup(0, 1, lambda value: [value])
 def task_factory(settings: job.Task) -> Callable[..., Any]:
     """Import it without calling it. Raises ModelError if it does not exist, or does not take the options."""
     factory = find_function("task.factory", settings.factory)
+    signature = constructor_signature(factory) if isinstance(factory, type) else inspect.signature(factory)
     try:
-        (signature := inspect.signature(factory)).bind(**settings.options)
+        signature.bind(**settings.options)
     except TypeError as error:
         raise ModelError(
             f'task.factory "{settings.factory}" takes {signature}, but task.options are {settings.options}: {error}'

@@ -25,7 +25,7 @@ from hpctrain.errors import CheckpointError, NonFiniteLossError
 from hpctrain.launch.supervision import Supervision
 from hpctrain.run import checkpoint_saver
 from hpctrain.run import run as run_module
-from hpctrain.run_dir.continued_job import load_continued
+from hpctrain.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 QUIET = ("run.curves=false", "run.progress=none")

@@ -22,8 +22,8 @@ from support.s3 import moto_s3
 from support.waiting import wait_for
 
 from hpctrain.backup import index
+from hpctrain.backup.find import find_backup
 from hpctrain.backup.identity import BackupIdentity
-from hpctrain.backup.restore import find_backup
 from hpctrain.backup.store import BackupStore
 from hpctrain.backup.upload import Uploader
 from hpctrain.checkpoint import reader
@@ -32,12 +32,14 @@ from hpctrain.checkpoint.best import Best, best_name, write_best
 from hpctrain.checkpoint.publish import save
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import CheckpointError, SettingsError
-from hpctrain.job.run_settings import script_settings
+from hpctrain.job.run_settings import RunSettings, script_settings
 from hpctrain.launch.directory_lock import hold
 from hpctrain.layout.shards import Shard, whole
 from hpctrain.run.backup import RunBackup
 from hpctrain.run.checkpoint_saver import find_checkpoint
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.load import load_command
+from hpctrain.start.request import Command
 
 Patch = pytest.MonkeyPatch
 
@@ -98,19 +100,20 @@ def stored(uploader: Uploader) -> list[int]:
 
 
 @contextmanager
-def started(run: RunDir, place: str, resume: str = "auto", *, is_named: bool = True) -> Iterator[Any]:
+def started(run: RunDir, place: str, resume: str = "auto") -> Iterator[Any]:
     """As `Run` does it."""
+    own = [f'run.dir="{run.path}"', f"run.resume={resume}", f'checkpoint.backup="{place}"']
+    loaded, said = load_command(Command(None, [], own)), []
     run.checkpoints.mkdir(parents=True, exist_ok=True)
-    named = [f'run.dir="{run.path}"'] * is_named
-    settings, said = script_settings([*named, f"run.resume={resume}", f'checkpoint.backup="{place}"']), []
-    with closing(RunBackup(settings, run, Solo(), said.append, said.append)) as backup:
-        checkpoint, _ = backup.open(partial(find_checkpoint, resume, run, Solo()))
+    with closing(RunBackup(RunSettings.of_job(loaded.job), run, Solo(), said.append, said.append)) as backup:
+        checkpoint, _ = backup.open(loaded.start, partial(find_checkpoint, loaded.start, run, Solo()))
+        backup.start(None)
         assert checkpoint is None or (checkpoint.read("model/w") == checkpoint.step).all()
         yield SimpleNamespace(step=checkpoint and checkpoint.step, said=said, finish=backup.finish)
 
 
-def resumed(run: RunDir, place: str, resume: str = "auto", **options: bool) -> int | None:
-    with started(run, place, resume, **options) as start:
+def resumed(run: RunDir, place: str, resume: str = "auto") -> int | None:
+    with started(run, place, resume) as start:
         start.finish(bool)
     return start.step
 
@@ -225,7 +228,7 @@ def test_damaged_checkpoints_and_copies_are_passed_over(run: RunDir, place: str)
 
 def test_a_run_that_went_back_is_restored_where_it_was_last(run: RunDir, place: str) -> None:
     back_up(run, place, 5, 6, 2, 2)
-    assert copied(run, place) == [2, 6]
+    assert copied(run, place) == [2, 6, 5]
 
 
 def test_runs_that_share_a_place_keep_their_own_copies(run: RunDir, place: str, tmp_path: Path) -> None:
@@ -261,11 +264,16 @@ def test_a_run_that_is_lost_again_before_its_first_copy_is_found(run: RunDir, pl
     assert resumed(run, place) == 1
 
 
-def test_without_a_directory_the_last_run_of_the_job_is_restored(tmp_path: Path, place: str) -> None:
-    for name, step in [("10-15-30", 7), ("10-15-31", 3), ("named", 9)]:
-        back_up(RunDir(tmp_path / "job" / name), place, step)
-    shutil.rmtree(tmp_path / "job")
-    assert resumed(RunDir(tmp_path / "job" / "11-00-00"), place, is_named=False) == 3
+def test_without_a_directory_the_last_run_of_the_job_is_restored(
+    tmp_path: Path, place: str, monkeypatch: Patch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name, step in [("2026-11-21T10-15-30", 7), ("2026-11-21T10-15-31", 3), ("named", 9)]:
+        back_up(RunDir(Path("runs/job", name)), place, step)
+    for lost in ("runs/job/2026-11-21T10-15-31", "runs"):
+        shutil.rmtree(lost)
+        own = ["run.name=job", "run.resume=auto", f"checkpoint.backup={place}"]
+        assert resumed(RunDir(load_command(Command(None, [], own)).start.run.path), place) == 3
 
 
 def test_transient_errors_are_retried(run: RunDir, place: str, monkeypatch: Patch) -> None:

@@ -72,6 +72,8 @@ class Memory:
         self.attempt("remove")
         del self.files[name]
 
+    heads = None
+
     def room_for(self, num_bytes: int, why: str) -> str:
         return f"it needs {num_bytes} bytes"
 

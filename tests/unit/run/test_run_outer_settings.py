@@ -3,9 +3,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from hpctrain.run.outer_settings import outer_settings
 
 from hpctrain.job.run_settings import script_settings
-from hpctrain.run.outer_settings import outer_settings
 
 
 def test_each_run_of_a_script_has_its_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,14 +17,6 @@ def _in_a_fresh_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.chdir(tmp_path)
 
 
-def make(name: str, *, checkpoint: bool = True) -> Path:
-    path = Path("runs/digits") / name
-    (path / "checkpoints").mkdir(parents=True)
-    if checkpoint:
-        (path / "checkpoints/step-00000010").mkdir()
-    return path
-
-
 def test_names_of_the_files() -> None:
     run_dir = RunDir(Path("r"))
     names = [
@@ -65,6 +57,8 @@ def test_a_new_run_directory_each_time() -> None:
     for path in opened:
         assert re.fullmatch(r"runs/digits/\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d(-\d+)?", str(path))
         assert sorted(child.name for child in path.iterdir()) == ["checkpoints", "logs"]
+    assert os.readlink("runs/digits/latest") == opened[0].name
+    RunDir(opened[-1]).make_latest()
     assert os.readlink("runs/digits/latest") == opened[-1].name
     assert sorted(child.name for child in Path("runs/digits").iterdir()) == sorted(
         [*(p.name for p in opened), "latest"]
@@ -77,24 +71,6 @@ def test_a_given_run_directory_is_made_and_used_again(tmp_path: Path) -> None:
     RunDir.open(run).job.write_text("kept")
     assert RunDir.open(run).job.read_text() == "kept"
     assert not Path("runs").exists()
-
-
-def test_resume_auto_takes_the_newest_run_with_a_checkpoint() -> None:
-    make("2026-01-01T00-00-00")
-    for number in ("", "-2", "-9", "-10"):
-        make(f"2026-02-01T00-00-00{number}")
-    make("2026-03-01T00-00-00", checkpoint=False)
-    Path("runs/digits/latest").symlink_to("2026-01-01T00-00-00")
-    assert RunDir.open(Run(name="digits", resume="auto")).path == Path("runs/digits/2026-02-01T00-00-00-10")
-    assert RunDir.open(Run(name="digits", resume="auto", dir="other")).path == Path("other")
-    assert not RunDir.open(Run(name="digits")).path.name.startswith("2026-02-01")
-
-
-def test_resume_auto_without_an_earlier_run_starts_one() -> None:
-    assert RunDir.newest("digits") is None
-    opened = RunDir.open(Run(name="digits", resume="auto"))
-    assert opened.path.parent == Path("runs/digits")
-    assert RunDir.newest("digits") is None
 
 
 def test_a_run_directory_that_cannot_be_made(tmp_path: Path) -> None:

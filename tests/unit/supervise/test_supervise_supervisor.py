@@ -14,7 +14,7 @@ printf '%s\0' "$HPCTRAIN_SETTINGS" "$@" >told
 opens() {
     mkdir -p run
     old=$(stat -c '%i %.9Y %s' run/summary.json 2>/dev/null | tr -d .)
-    run='"dir": "'$PWD/run'", "resumes": true, "old_stalls": "", "stall_seconds": 300, "ranks_per_replica": '${1:-1}
+    run='"dir": "'$PWD/run'", "old_stalls": "", "stall_seconds": 300, "ranks_per_replica": '${1:-1}
     echo '{"runs": [{'$run', "old_summary": "'$old'"}]}' >"$HPCTRAIN_SUPERVISOR/runs-$launch.json"
 }
 says() { opens; echo '{"status": "'$1'"}' >new && mv new run/summary.json; }
@@ -139,11 +139,9 @@ def test_after_the_loss_of_a_node(supervise, rank, words, code, starts):
 def test_a_script_gets_its_arguments_as_text_and_settings_in_a_variable(supervise, tmp_path):
     arguments = ["--lr", "", ":", "run.dir=x", 'a\'b "c" $(touch no) & \\', "x\ny"]
     settings = ["run.resume=/old/checkpoint", "run.dir=it's [$HOME]"]
-    for added in ([], ["run.resume=auto"]):
-        assert supervise("says completed", *settings, *SCRIPT, *arguments)[0] == 0
-        variable, *words = (tmp_path / "told").read_text().split("\0")[:-1]
-        assert (shlex.split(variable), words) == (settings + added, ["rain.py", *arguments])
-        (tmp_path / "it's [$HOME]/checkpoints/step-00000003").mkdir(parents=True, exist_ok=True)
+    assert supervise("says completed", *settings, *SCRIPT, *arguments)[0] == 0
+    variable, *words = (tmp_path / "told").read_text().split("\0")[:-1]
+    assert (shlex.split(variable), words) == (settings, ["rain.py", *arguments])
 
 
 @pytest.mark.parametrize(

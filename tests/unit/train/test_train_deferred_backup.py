@@ -8,28 +8,31 @@ from pathlib import Path
 import pytest
 from support.threads_world import run
 
+from hpctrain.backup.find import FoundBackup
+from hpctrain.backup.index import BackupIndex
+from hpctrain.backup.store import BackupStore
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import SettingsError
-from hpctrain.job.record import read_record, record_content
+from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.run_dir.continued_job import load_continued
+from hpctrain.start.load import load_continued
 from hpctrain.train.deferred_backup import DeferredBackup
 
 
 def restore(folder: Path, num_ranks: int, recorded: str, *given: str) -> tuple[list[Job], int]:
     """The jobs of three of these ranks, and how often they have asked."""
     job, questions = load_continued(None, [recorded]).job, []
-    (folder / "job.json").write_text(json.dumps(record_content(job, job)))
+    index = BackupIndex(job=json.dumps(record_content(job, job)))
     settings = [f"run.dir={folder}/lost", "run.resume=auto", f"checkpoint.backup={folder}/store", *given]
 
     def on_rank(comm: Communicator) -> Job:
-        backup = DeferredBackup(lambda find: load_continued(None, settings, from_backup=find))
+        backup = DeferredBackup(lambda asks: load_continued(None, settings, asks_backup=asks))
         return backup.after_joining(backup.before_joining(num_ranks), RankGroup(comm.rank, 3, comm.gather_objects)).job
 
     with pytest.MonkeyPatch.context() as patch:
-        record = read_record(folder / "job.json")
-        patch.setattr("hpctrain.train.deferred_backup.backed_up_record", lambda *_: questions.append(1) or record)
+        found = FoundBackup(BackupStore(""), "", index)
+        patch.setattr("hpctrain.start.evidence.find_backup", lambda *_: questions.append(1) or found)
         return run(3, on_rank), len(questions)
 
 

@@ -12,9 +12,9 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
-from hpctrain.run_dir.continued_job import load_continued
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.start.load import load_continued
 
 AGAIN = ("run.dir=run", "run.resume=auto")
 
@@ -34,6 +34,7 @@ def recorded(settings: str, file: str | None = None, chosen: str = "", place: st
     job = load_job(file, [*place.split(), *chosen.split()]) if chosen else asked
     run_dir = RunDir.open(job.run)
     (run_dir.checkpoints / "step-00000004").mkdir()
+    (run_dir.checkpoints / "step-00000004/manifest.json").touch()
     run_dir.job.write_text(json.dumps(record_content(job, asked)))
     return job
 
@@ -84,9 +85,11 @@ def test_consent_to_changes_is_for_one_start() -> None:
     assert (job.data.changed, job.parallel.compression, job.parallel.error_feedback) == ("refuse", "sign", "keep")
 
 
-def test_a_run_without_a_checkpoint_starts_anew() -> None:
+def test_settings_hold_before_the_first_checkpoint_unless_the_start_has_failed() -> None:
     recorded("optimizer.lr=9")
-    Path("run/checkpoints/step-00000004").rmdir()
+    shutil.rmtree("run/checkpoints/step-00000004")
+    assert continued().optimizer.lr == 9
+    Path("run/summary.json").write_text('{"status": "failed"}')
     assert continued().optimizer.lr == load_job().optimizer.lr
 
 

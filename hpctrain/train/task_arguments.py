@@ -1,0 +1,94 @@
+"""The arguments with which a task was created, as short texts by which its run is known."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum
+from itertools import islice
+from numbers import Number
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+
+from hpctrain.start.request import DATA, digest
+
+# An argument may be a whole data set, so only a part of it counts.
+_MOST_ELEMENTS, _MOST_ENTRIES, _MOST_PARTS, _MOST_DEPTH = 4096, 256, 20_000, 5
+
+
+def constructor_signature(kind: type) -> inspect.Signature:
+    """Without `self`. `inspect.signature` of the class may be that of `Task.__new__`."""
+    constructor = inspect.getattr_static(kind, "__init__")
+    if constructor is object.__init__:
+        return inspect.Signature()
+    return inspect.signature(constructor.__get__(kind))
+
+
+def describe_arguments(kind: type, arguments: Sequence[Any], options: Mapping[str, Any]) -> dict[str, str]:
+    """By their names. Only numbers are readable, since a text may be a secret. Empty if they do not fit the class."""
+    try:
+        bound = constructor_signature(kind).bind(*arguments, **options)
+    except (TypeError, ValueError):
+        return {}
+    bound.apply_defaults()
+    values = dict(bound.arguments)
+    for name, parameter in bound.signature.parameters.items():
+        if parameter.kind is parameter.VAR_KEYWORD:
+            values |= values.pop(name)
+    return {name: _described(value) for name, value in values.items()}
+
+
+def _described(value: Any) -> str:
+    if value is None or isinstance(value, Number):
+        return str(value)
+    if isinstance(value, str | PurePath | Enum):
+        return f"text {digest(str(value))}"
+    return DATA + digest([*islice(_parts(value, _MOST_DEPTH), _MOST_PARTS)])
+
+
+def _parts(value: Any, depth: int) -> Iterator[object]:
+    """What tells this value from others, and is the same in the next process."""
+    torch = sys.modules.get("torch")
+    if value is None or isinstance(value, Number | str | bytes | PurePath | Enum | range | slice):
+        yield str(value)[:_MOST_ELEMENTS]
+    elif inspect.isroutine(value) or inspect.isclass(value) or inspect.ismodule(value):
+        yield getattr(value, "__name__", "")
+    elif depth == 0:
+        yield type(value).__name__
+    elif torch and isinstance(value, torch.nn.Module):
+        yield [type(layer).__name__ for layer in value.modules()]  # its weights may be random
+    elif torch and torch.is_tensor(value):
+        yield tuple(value.shape)
+        if type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
+            places = torch.from_numpy(_spread(value.numel(), _MOST_ELEMENTS)).to(value.device)
+            yield digest(value.detach().reshape(-1)[places].tolist())
+    elif isinstance(value, np.ndarray):
+        some = value.flat[_spread(value.size, _MOST_ELEMENTS)]
+        yield value.shape
+        yield from (
+            _parts(some.tolist(), depth - 1) if some.dtype.hasobject else [hashlib.sha256(some.tobytes()).digest()]
+        )
+    else:
+        yield type(value).__name__
+        for entry in _entries(value):
+            yield from _parts(entry, depth - 1)
+
+
+def _entries(value: Any) -> list[Any]:
+    if isinstance(value, set | frozenset):
+        value = sorted(value, key=str)
+    if isinstance(value, list | tuple):
+        return [len(value), *(value[place] for place in _spread(len(value), _MOST_ENTRIES))]
+    if type(value).__module__.startswith("pandas") and hasattr(value, "iloc"):
+        return [len(value), value.iloc[_spread(len(value), _MOST_ENTRIES)].to_numpy()]
+    if not isinstance(value, Mapping):  # private attributes hold caches and handles
+        value = {name: entry for name, entry in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
+    return [part for pair in islice(value.items(), _MOST_ENTRIES) for part in pair]
+
+
+def _spread(length: int, most: int) -> np.ndarray:
+    return np.linspace(0, length - 1, min(length, most)).astype(np.int64)
