@@ -14,6 +14,7 @@ from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.settings import Job
+from hpctrain.launch.directory_lock import LOCK
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.follow import follow, screen_for
 from hpctrain.launch.slurm.job_text import text_for_script
@@ -29,12 +30,16 @@ from hpctrain.launch.slurm.resources import (
 from hpctrain.launch.slurm.script import code_dir, job_dir, last_option, log_pattern, render, sbatch_arguments
 from hpctrain.launch.slurm.site import Site, add_site_flags, site_of
 from hpctrain.launch.slurm.snapshot import take_snapshot
+from hpctrain.launch.supervision import Orders
 from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.printable import say
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.run_dir import RUNS, RunDir
 from hpctrain.start.load import load_continued
+from hpctrain.start.request import Command, StartRequest
+from hpctrain.start.search import RunSearch
+from hpctrain.whole_file import read_json_object
 
 _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:
@@ -127,7 +132,8 @@ def _batch(given: argparse.Namespace, site: Site, script: UserScript | None) -> 
         raise InputError("--snapshot copies the code for a job, but --dry-run does not start one: omit one of them")
     request = parse(script.settings(given.job) if script else given.job)
     first = _of_first_element(request.overrides, given.array)
-    job = script.partial_job(first) if script else load_continued(request.job, first, by_mpi=True).job
+    element = first_element(given.array) if given.array else ""
+    job = _job(request.job, first, script, Path(site.scratch) / RUNS, element)
     refuse_credentials(request.overrides, "a batch script")
     _ = job.run.access.gid  # refuses a wrong group
     gpus = num_gpus(given.gpus_per_node, job.needs_gpus, site)
@@ -181,6 +187,38 @@ def _with_job_text(batch: SlurmResources) -> SlurmResources:
             "until the job has ended, or use --snapshot"
         )
         return batch
+
+
+def _job(file: str | None, settings: Sequence[str], script: UserScript | None, runs: Path, element: str) -> Job:
+    """As the ranks will decide it, with the directory of the Slurm job as run.dir; none for a new one in `runs`."""
+    command = Command(Path(file) if file else None, [f"run.name={script.name}", *settings] if script else settings)
+    request = StartRequest.of(command, command.source())
+    directory = request.run.dir
+    if not directory and request.run.resume == "auto":
+        directory = _newest_job_dir(request, runs, element)
+    if script:
+        job = script.partial_job(settings)
+    elif directory:
+        decided = [*settings, f"run.dir={Path(directory, element)}"]
+        job = load_continued(file, decided, by_mpi=True, orders=Orders()).job
+    else:
+        job = load_continued(file, settings if request.checkpoint else [*settings, "run.resume=no"], by_mpi=True).job
+    return job.model_copy(update={"run": job.run.model_copy(update={"dir": directory})})
+
+
+def _newest_job_dir(request: StartRequest, runs: Path, element: str) -> str:
+    """For run.resume=auto; empty if there is no run to resume."""
+    run = RunSearch(request).newest_in(runs / request.run.name, element)
+    if run is None:
+        return ""
+    number = (read_json_object(run.path / LOCK) or {}).get("slurm_job")
+    with suppress(EnvironmentProblem):
+        state = queue.look(queue.JobId(str(number))) if number and run.status != "completed" else None
+        if state and not state.is_over and state.state != "COMPLETING":
+            _warn(f"job {number} is still training the newest run, {run.path}, so this job begins a new one")
+            return ""
+    _warn(f"run.resume=auto: the job resumes the run in {run.path}")
+    return str(run.path.parent if element else run.path)
 
 
 def _ask_as_ranks_do(job: Job, batch: SlurmResources, site: Site) -> None:

@@ -151,9 +151,10 @@ class JobSource:
         an mlp, and the number of steps if it sets epochs.
         """
         changed = {*self._overrides, *self.inherited}
-        for name in {**REPLACES, **USED_WITH}:
+        in_file = set(_names(self.tables)) - changed
+        for name in filter(in_file.__contains__, {**REPLACES, **USED_WITH}):
             missing = missing_kind(name, self.value) or ("", ())
-            if name not in changed and (missing[0] in changed or REPLACES.get(name) in self._overrides):
+            if missing[0] in changed or REPLACES.get(name) in self._overrides:
                 section, _, key = name.partition(".")
                 self._table(section).pop(key, None)
 

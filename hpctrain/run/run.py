@@ -603,12 +603,14 @@ class Run:
         if self.info:
             return
         self._usage.begin_training()
+        request = self.loaded.start.request
         notes = (*self.session.world.notes, *info.notes, *self._notes)
         info = self.info = replace(
             info,
             device=info.device + self._device_path,
             notes=notes,
             checkpoints=self.saver.description(),
+            how_to_continue=how_to_resume(request, self.dir) if request.is_script else "",
             start=self._starter.description() if self._starter else "",
         )
         if self.world.rank == 0:

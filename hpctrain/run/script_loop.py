@@ -473,6 +473,5 @@ class ScriptLoop:
             total_steps=min(filter(None, (total, run.settings.max_steps)), default=0),
             first_step=run.num_steps,
             notes=(),
-            is_own_loop=True,
             **facts_of_world(run.session.world, synchronizer),
         )

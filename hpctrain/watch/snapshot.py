@@ -104,7 +104,7 @@ class RunSnapshot:
         """The current epoch, from 1; 0 if the run has none. Those of a script need not have equally many steps."""
         if self.info is None:
             return 0
-        if self.info.is_own_loop or not self.info.total_steps:
+        if self.info.how_to_continue or not self.info.total_steps:
             epoch = max((int(line.get("epoch", 0)) for line in self.steps[-1:] or self.lines[-1:]), default=0)
         else:
             epoch = int(self.step / self.info.total_steps * self.info.epochs)
@@ -226,7 +226,6 @@ def _info(content: dict[str, Any] | None) -> RunInfo | None:
     """From the content of run.json; None if required fields are missing."""
     names = [field.name for field in fields(RunInfo)]
     known = {name: content[name] for name in names if name in content} if content else {}
-    known.setdefault("is_own_loop", bool(content and content.get("how_to_continue")))  # its name in earlier releases
     try:
         return RunInfo(**{**known, "run_dir": Path(known["run_dir"]), "notes": tuple(known["notes"])})
     except (KeyError, TypeError):

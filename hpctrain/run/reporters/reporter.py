@@ -37,7 +37,7 @@ class RunInfo:
     mesh: str = ""  # e.g. "data(2) x pipeline(2): stage 0 on node 0, stage 1 on node 1"; "" for one axis
     schedule: str = ""  # e.g. "1f1b, 8 micro-batches"; "" without a pipeline
     ranks_per_replica: int = 1
-    is_own_loop: bool = False
+    how_to_continue: str = ""  # of a script
     start: str = ""  # the decision, e.g. "resume: ..."
     checkpoints: str = ""  # e.g. "every 100 steps, in the background"
 

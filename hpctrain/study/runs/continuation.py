@@ -164,7 +164,7 @@ def _with_recorded(plan: StudyPlan, there: StudyPlan, records: dict[str, JobReco
     path, defaults = _job_file(plan), {}
     for planned in there.runs:
         if (record := records.get(planned.directory)) and planned.variant not in defaults:
-            inherited = inherit(path, planned.settings, record).inherited
+            inherited = inherit(JobSource(path, planned.settings), record).inherited
             of_parallel = {name: value for name, value in inherited.items() if name in record.before_choice}
             defaults[planned.variant] = replace(record, settings=inherited, before_choice=of_parallel)
     if not defaults:
@@ -172,7 +172,7 @@ def _with_recorded(plan: StudyPlan, there: StudyPlan, records: dict[str, JobReco
     runs = []
     for planned in plan.runs:
         record = defaults.get(planned.variant) or next(iter(defaults.values()))
-        inherited = inherit(path, planned.settings, record).inherited
+        inherited = inherit(JobSource(path, planned.settings), record).inherited
         if hidden := [name for name, value in inherited.items() if has_hidden_credentials(str(value))]:
             raise SettingsError(f"{record.path} records {hidden[0]} without its credentials: give it in the job file")
         settings = (*(f"{name}={written(value)}" for name, value in inherited.items()), *planned.settings)

@@ -13,6 +13,7 @@ from hpctrain.job.inherit import inherit
 from hpctrain.job.load import job_of, load_job
 from hpctrain.job.record import read_record, record_content
 from hpctrain.job.settings import Job
+from hpctrain.job.source import JobSource
 from hpctrain.run_dir.moved_paths import with_present_paths
 from support.fuzz.mutate import VALUES, change_tree, similar
 from support.fuzz.target import TESTS, Target, put
@@ -62,7 +63,7 @@ def records(folder: Path):
 def read_job_record(options: int, content: bytes, folder: Path) -> None:
     record = with_present_paths(read_record(put(folder / "job.json", content)))
     if options & CONTINUED == CONTINUED:
-        job_of(inherit(put(folder / "job.toml", b""), [], record, num_ranks=2))
+        job_of(inherit(JobSource(put(folder / "job.toml", b""), []), record, num_ranks=2))
     else:
         assert record.job().model.kind == record.settings.get("model.kind", Job().model.kind)
 

@@ -329,6 +329,7 @@ def test_a_wrong_place_is_refused(run: RunDir, resume: str) -> None:
 def test_credentials_are_neither_shown_nor_recorded(run: RunDir, place: str, monkeypatch: Patch) -> None:
     place = f"memory://me:sesame@host{place}"
     back_up(run, place, 1)
+    run.job.write_text("{}")
     before(monkeypatch, MemoryFileSystem, "_open", lambda: throw(PermissionError(f"sesame has expired for {place}")))
     with started(run, place) as start:  # not refused: the place has worked before
         start.finish(bool)

@@ -15,6 +15,7 @@ from hpctrain.job.inherit import inherit
 from hpctrain.job.load import job_of, load_job
 from hpctrain.job.record import read_record, record_content
 from hpctrain.job.settings import Checkpoint
+from hpctrain.job.source import JobSource
 from hpctrain.run.checkpoint_saver import CheckpointSaver
 from hpctrain.run.save_interval import SaveInterval
 
@@ -72,7 +73,7 @@ def test_the_saves_of_a_continued_run(tmp_path: Path, first: str, is_released: b
     for key in ("automatic", "background", "snapshot_seconds") if is_released else ():
         del content["checkpoint"][key]
     (tmp_path / "job.json").write_text(json.dumps(content))
-    continued = job_of(inherit(None, now, read_record(tmp_path / "job.json")))
+    continued = job_of(inherit(JobSource(None, now), read_record(tmp_path / "job.json")))
     assert saver(**dict(continued.checkpoint)).description() == saves
 
 

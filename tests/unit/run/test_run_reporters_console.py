@@ -167,13 +167,10 @@ def test_closing_table_without_a_key(missing: list[str]) -> None:
     assert " of 460 steps" in text
 
 
-def test_a_stopped_run_says_how_to_continue_if_it_can(tmp_path: Path) -> None:
-    """Whichever run wrote the checkpoint."""
-    stopped, info = {**SUMMARY, "status": "preempted", "steps": 1}, dataclasses.replace(INFO, run_dir=tmp_path)
-    assert "run.resume" not in end(stopped, dataclasses.replace(info, first_step=100))
-    (tmp_path / "checkpoints" / "step-00000001").mkdir(parents=True)
-    assert f"run.dir={tmp_path} run.resume=auto" in end(stopped, info)
-    assert "run.resume" not in end(SUMMARY, info)
+def test_a_stopped_run_says_how_to_continue_if_it_can() -> None:
+    stopped = {**SUMMARY, "status": "preempted", "steps": 1}
+    assert "continue with" not in end(stopped, INFO)
+    assert "continue with  the same command" in end({**stopped, "resume_with": "the same command"}, INFO)
 
 
 class OnFullDisk(io.StringIO):

@@ -1,0 +1,85 @@
+"""The run of a task is known by the task's arguments."""
+
+from argparse import Namespace
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import Subset, TensorDataset
+
+import hpctrain
+from hpctrain.train.task import arguments_of
+
+X = torch.linspace(-1, 1, 24).reshape(12, 2)
+
+
+@dataclass
+class Line(hpctrain.Task):
+    fold: object = 0
+    note: str = ""
+
+    def model(self):
+        return torch.nn.Linear(2, 1)
+
+    def datasets(self):
+        held = torch.arange(12) % 3 == self.fold
+        return [TensorDataset(X[rows], X[rows].sum(1)) for rows in (~held, held)]
+
+    def loss(self, outputs, batch):
+        return (outputs[:, 0] - batch[1]) ** 2
+
+
+def fit(commands, task, steps, *settings, **launch):
+    own = ("run.curves=false", "run.resume=auto", f"training.max_steps={steps}", "training.batch_size=4")
+    commands.script = lambda: hpctrain.close(hpctrain.fit(task, *settings, *own).model)
+    return commands.run([], [], **launch)
+
+
+def test_each_fold_has_its_own_run(commands):
+    visits = [fit(commands, Line(fold), steps).visits[0] for fold, steps in [(0, 1), (1, 2), (0, 3)]]
+    assert [visit.first_step for visit in visits] == [0, 0, 1]
+    assert visits[0].dir == visits[2].dir != visits[1].dir
+
+
+def test_a_named_directory_takes_other_arguments_only_to_train_on_with_the_same_data(commands):
+    fit(commands, Line(), 1, "run.dir=r")
+    assert "(fold), and other validation data" in fit(commands, Line(1), 2, "run.dir=r").output
+    assert "(note), and has no step left" in fit(commands, Line(note="sesame"), 1, "run.dir=r").output
+    assert fit(commands, Line(note="sesame"), 2, "run.dir=r").code == 0
+    assert "sesame" not in Path("r/identity.json").read_text()
+
+
+def test_a_restart_has_the_job_file_of_its_first_launch(commands):
+    Path("line.toml").write_text("optimizer.lr = 0.01\nrun.dir = 'r'")
+    commands.while_down = lambda: Path("line.toml").write_text("optimizer.lr = 0.5\nrun.dir = 'r'")
+    done = fit(commands, Line(), 2, "line.toml", is_supervised=True, fate="kill", after=2)
+    assert [visit.run.loaded.job.optimizer.lr for visit in done.visits] == [0.01, 0.01]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda k: np.arange(10**5) % 5 == k,
+        lambda k: Subset(TensorDataset(X), [k, 5]),
+        lambda k: Namespace(fold=k, net=torch.nn.Linear(2, 2), act=torch.relu),
+        lambda k: {"rows": X[k::2].bfloat16(), "names": {"a", "b"}},
+    ],
+)
+def test_arguments_count_by_their_content(make):
+    assert arguments_of(Line(make(0))) == arguments_of(Line(fold=make(0))) != arguments_of(Line(make(1)))
+
+
+def test_weights_of_nan_are_not_saved_although_they_are_not_distributed(commands):
+    def script():
+        model = torch.nn.Linear(2, 1).bfloat16()
+        with hpctrain.Run("s", "run.curves=false", "checkpoint.every_steps=1", "checkpoint.keep=1", dir="r") as run:
+            run.track(model=model, history=np.full(3, np.nan))
+            for step in run.steps(3):
+                model.bias.data += [1, np.nan][step]
+                run.step()
+
+    commands.script = script
+    assert "after step 2 the weights model.bias are not finite" in commands.run([], []).output
+    assert [path.name for path in Path("r/checkpoints").iterdir()] == ["step-00000001"]
