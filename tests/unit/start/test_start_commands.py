@@ -105,9 +105,9 @@ def test_the_directory_of_another_run_is_refused(commands, is_supervised):
 def test_a_requeued_roll_back_goes_on_although_its_checkpoint_is_pruned(commands, monkeypatch):
     commands.run([*JOB, "run.dir=r"])
     back = ["run.dir=r", "run.resume=r/checkpoints/step-00000002", "training.max_steps=9", "checkpoint.keep=1"]
-    assert spans(commands.run(back, is_supervised=True, fate="stop", after=3)) == [(2, 5)]
+    assert spans(commands.run(back, is_supervised=True, fate="stop", after=3)) == [(2, 6)]
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert spans(commands.run(back, is_supervised=True)) == [(5, 9)]
+    assert spans(commands.run(back, is_supervised=True)) == [(6, 9)]
 
 
 @pytest.mark.parametrize("left", ["identity.json", "summary.json", "rank-0000.log", "backup.json"])
@@ -191,7 +191,7 @@ def test_a_time_in_a_name_is_the_same_run_and_a_random_one_is_not_requeued_for_e
 def test_the_step_limit_of_a_script_holds_until_it_is_reached(commands):
     commands.script = lambda: counting(dir="r") and 0
     commands.run(["training.max_steps=4"], [], fate="stop", after=1)
-    assert [spans(commands.run([], [])) for _ in range(2)] == [[(1, 4)], [(4, 6)]]
+    assert [spans(commands.run([], [])) for _ in range(2)] == [[(2, 4)], [(4, 6)]]
 
 
 def test_values_that_are_not_finite_do_not_displace_the_last_good_checkpoint(commands):
