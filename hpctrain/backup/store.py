@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
 from hpctrain.access import Access
-from hpctrain.data.sources.file_system import as_os_error, connect
+from hpctrain.data.sources.file_system import StoreClient
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import CheckpointError, StoreUnavailableError
-from hpctrain.url import is_url, secret_words, without_credentials
+from hpctrain.url import is_url, without_credentials
 from hpctrain.whole_file import whole_file
 
 T = TypeVar("T")
@@ -45,8 +45,13 @@ class BackupStore:
         self.shown = without_credentials(place).rstrip("/")
         self.active_at = time.monotonic()
         self._retries = Retries(_RETRIES, is_asked_to_stop=is_cancelled, limit_name="the number of retries")
-        self._system: Any = None
+        self._client: StoreClient | None = None
         self._root = place
+
+    @property
+    def _system(self) -> Any:
+        """The fsspec file system; None for a folder."""
+        return self._client.system if self._client else None
 
     def names(self, folder: str) -> list[str]:
         """The files and folders in a folder, sorted; none if it does not exist."""
@@ -119,10 +124,10 @@ class BackupStore:
 
         if not is_url(self._place):
             return self._retries.run(attempt, self.shown)
-        if self._system is None:
-            self._system, self._root = connect(self._place, self._retries)
-        with as_os_error(secret_words(self._place)):
-            return self._retries.run(attempt, self.shown)
+        if self._client is None:
+            self._client = StoreClient(self._place, self._retries)
+            self._root = self._client.path
+        return self._client.request(attempt, self.shown)
 
     def _open(self, path: str) -> BinaryIO:
         return self._system.open(path, "rb") if self._system else open(path, "rb")

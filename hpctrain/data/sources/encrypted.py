@@ -21,10 +21,10 @@ from hpctrain.url import is_url
 
 
 class EncryptedPath(RemotePath):
-    """`system` is an `EncryptedFolder`, and `path` a name in it."""
+    """`store` is an `EncryptedFolder`, and `path` a name in it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return EncryptedPath, (self.system, self.path, self.shown)
+        return EncryptedPath, (self.store, self.path, self.shown)
 
     def num_bytes(self) -> int:
         """Of the decrypted file."""
@@ -32,7 +32,7 @@ class EncryptedPath(RemotePath):
             return self.sizes[self.path]
         if not self.is_file():
             raise FileNotFoundError(f"{self} is not among the encrypted files")
-        return int(self.system.sizes[self.path])
+        return int(self.store.sizes[self.path])
 
     def iterdir(self) -> list[RemotePath]:
         """The contents of a folder."""
@@ -41,7 +41,7 @@ class EncryptedPath(RemotePath):
 
     def open(self, mode: Literal["rb"] = "rb", ahead_bytes: int = 0) -> io.BufferedReader:
         """The decrypted file."""
-        folder: EncryptedFolder = self.system
+        folder: EncryptedFolder = self.store
         return folder.open(self.path)
 
     def read(self) -> np.ndarray:
@@ -58,17 +58,17 @@ class EncryptedPath(RemotePath):
                 yield file.read(stop - start)
 
     def _below(self) -> list[str]:
-        names: list[str] = self.system.names
+        names: list[str] = self.store.names
         first, end = (bisect_left(names, self.path + next_character) for next_character in "/0")
         return names[first:end] if self.path else names
 
     def _find(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        return ((name, {"type": "file", "size": self.system.sizes[name]}) for name in self._below())
+        return ((name, {"type": "file", "size": self.store.sizes[name]}) for name in self._below())
 
     def _kind(self) -> str | None:
         if not self.path:
             return "directory"
-        return "file" if self.path in self.system.sizes else "directory" if self._below() else None
+        return "file" if self.path in self.store.sizes else "directory" if self._below() else None
 
 
 def encrypted_path(path: str) -> EncryptedPath | None:

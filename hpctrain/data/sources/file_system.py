@@ -2,24 +2,75 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from hpctrain.data.sources.retries import Retries
-from hpctrain.data.sources.transient import hdfs_exception, is_transient_status
+from hpctrain.data.sources.transient import as_transient, hdfs_exception, is_transient_status
 from hpctrain.errors import EnvironmentProblem, HpctrainError
 from hpctrain.url import secret_words, without_credentials
+
+T = TypeVar("T")
 
 NO_RANGES = "its server does not support HTTP range requests: copy the file, or use another server"
 
 
-def connect(url: str, retries: Retries) -> tuple[Any, str]:
-    """The file system of a URL, and the path in it.
+class StoreClient:
+    """The fsspec file system of a URL, which is replaced after a failure. Any thread may use it.
 
-    Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol.
+    A file system keeps the credentials that it first read, and some never open a lost connection again.
+
+    Attributes:
+        system: the present file system.
+        path: that of the URL in it.
     """
+
+    def __init__(self, url: str, retries: Retries) -> None:
+        """Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol."""
+        self._url, self._retries = url, retries
+        self._has_worked = self._has_failed = False
+        self.system, self.path = _connect(url, retries)
+
+    def request(self, call: Callable[[], T], shown: str, progress: Callable[[], int] = lambda: 0) -> T:
+        """See `Retries.run` and `as_os_error`. `call` must look up `system` each time."""
+        with as_os_error(secret_words(self._url)):
+            try:
+                return self._retries.run(partial(self._attempt, call), shown, progress)
+            except (FileNotFoundError, HpctrainError):
+                raise
+            except Exception:
+                if not self._has_worked:
+                    raise
+            # An expired key or session may look like any permanent error, so a new file system gets one chance.
+            return self._retries.run(partial(self._attempt, call), shown, progress)
+
+    def _attempt(self, call: Callable[[], T]) -> T:
+        if self._has_failed:
+            _forget_instances(self._url)
+            self.system, _ = _file_system(self._url, self._retries.timeout_seconds)
+            self._has_failed = False
+        try:
+            result = call()
+        except Exception as error:
+            if not isinstance(error, FileNotFoundError) or as_transient(error, has_answered=True):
+                self._has_failed = True
+            raise
+        self._has_worked = True
+        return result
+
+
+def _forget_instances(url: str) -> None:
+    """Make fsspec create new file systems for the protocols of a URL: it would return those that it has cached."""
+    import fsspec
+
+    for part in url.split("::"):
+        if kind := fsspec.registry.get(part.partition("://")[0]):
+            kind.clear_instance_cache()
+
+
+def _connect(url: str, retries: Retries) -> tuple[Any, str]:
     shown = without_credentials(url)
     try:
         with as_os_error(secret_words(url)):
@@ -40,6 +91,7 @@ def _file_system(url: str, timeout_seconds: float) -> tuple[Any, str]:
     import fsspec
 
     store = url.rpartition("::")[2]
+    _forget_instances(store)  # an earlier run of this process may have left one with an expired key
     protocol, options = store.partition("://")[0], {}
     if protocol in ("http", "https"):
         fsspec.get_filesystem_class(protocol)  # names a missing package

@@ -9,16 +9,15 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import PurePosixPath
 from typing import Any, Literal, TypeVar
 
 import numpy as np
 
-from hpctrain.data.sources.file_system import NO_RANGES, as_os_error, connect
+from hpctrain.data.sources.file_system import NO_RANGES, StoreClient
 from hpctrain.data.sources.retries import Retries
 from hpctrain.data.sources.transient import CutShortError, as_transient
-from hpctrain.url import secret_words, without_credentials
+from hpctrain.url import without_credentials
 
 T = TypeVar("T")
 
@@ -36,19 +35,15 @@ class RemotePath:
     raise OSError. No message contains credentials.
 
     Attributes:
-        system: the file system.
+        store: its `StoreClient`.
         path: as the file system names it.
         shown: its URL without credentials.
-        hidden: words of the credentials, which no message may contain.
-        retries: how requests are repeated.
         sizes: of the files of this system by path, as far as they are known.
     """
 
-    system: Any = field(repr=False)
+    store: Any = field(compare=False, repr=False)
     path: str = field(repr=False)
     shown: str
-    hidden: tuple[str, ...] = field(default=(), repr=False)
-    retries: Retries = field(default_factory=Retries.current, compare=False, repr=False)
     sizes: dict[str, int] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
@@ -57,8 +52,13 @@ class RemotePath:
 
         Raises EnvironmentProblem if a package is missing, and OSError for an unknown protocol.
         """
-        retries = Retries.current()
-        return cls(*connect(url, retries), without_credentials(url), secret_words(url), retries)
+        client = StoreClient(url, Retries.current())
+        return cls(client, client.path, without_credentials(url))
+
+    @property
+    def system(self) -> Any:
+        """The file system, which is another one after a failed request."""
+        return self.store.system
 
     def __str__(self) -> str:
         return self.shown
@@ -159,8 +159,11 @@ class RemotePath:
 
     def request(self, call: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
         """The result of a call of the file system; see `Retries.run`."""
-        with as_os_error(self.hidden):
-            return self.retries.run(call, self.shown, progress)
+        client: StoreClient = self.store
+        return client.request(call, self.shown, progress)
+
+    def _list(self, folder: str) -> Any:
+        return self.request(lambda: self.system.ls(folder, detail=True))
 
     def _whole(self) -> bytes:
         content: bytes = self.system.cat_file(self.path)
@@ -212,7 +215,7 @@ class RemotePath:
         folders = [self.path]  # fsspec's own walk silently omits a folder whose listing fails
         while folders:
             folder = folders.pop()
-            for entry in self.request(partial(self.system.ls, folder, detail=True)):
+            for entry in self._list(folder):
                 path = entry["name"].rstrip("/")
                 if entry["type"] != "directory":
                     yield path, entry

@@ -40,6 +40,7 @@ _CLASS_NAMES = {
     "ServiceResponseError": _NO_CONNECTION,
 }
 _S3_CODES = ("RequestTimeout", "Throttling", "ThrottlingException")  # with status 400
+_S3_EXPIRED = ("ExpiredToken", "TokenRefreshRequired")  # with status 400
 _HDFS_EXCEPTIONS = ("RetriableException", "StandbyException", "SafeModeException")  # with status 403
 
 
@@ -74,6 +75,8 @@ def as_transient(error: BaseException, *, has_answered: bool) -> Transient | Non
         if isinstance(cause, socket.gaierror):
             return Transient("its host name is not found") if has_answered or cause.errno == socket.EAI_AGAIN else None
         status, headers, code = _answer(cause)
+        if code in _S3_EXPIRED and has_answered:  # the next request reads the credentials again
+            return Transient("the credentials have expired")
         if status >= 400:
             if not is_transient_status(status) and code not in (*_S3_CODES, *_HDFS_EXCEPTIONS):
                 return None
@@ -134,7 +137,8 @@ def _answer(error: BaseException) -> tuple[int, Mapping[str, str], str]:
     response = getattr(error, "response", None)
     if isinstance(response, Mapping):  # botocore
         metadata, code = response.get("ResponseMetadata", {}), response.get("Error", {}).get("Code")
-        return metadata.get("HTTPStatusCode", 0), metadata.get("HTTPHeaders", {}), code if code in _S3_CODES else ""
+        known_code = code if code in (*_S3_CODES, *_S3_EXPIRED) else ""
+        return metadata.get("HTTPStatusCode", 0), metadata.get("HTTPHeaders", {}), known_code
     if response is not None and isinstance(status := getattr(response, "status_code", None), int):  # requests, azure
         return status, response.headers, hdfs_exception(response)
     # gcsfs; aiohttp, whose parser also has errors with a `code`, such as 400 for a body that is cut short
