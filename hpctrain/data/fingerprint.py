@@ -18,6 +18,7 @@ import numpy as np
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.rows import Rows, positions_in
 from hpctrain.data.share import Share
+from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import Targets
 from hpctrain.layout.rank_group import RankGroup
 
@@ -45,14 +46,26 @@ def fingerprint(share: Share, rows: Rows, prepare: Preparation, ranks: RankGroup
         return dict(zip(mine.tolist(), sums, strict=True))
 
     samples = ranks.merged(read, or_)
-    common = [np.ravel(its) for its in (transform.shift, transform.divisor) if its is not None]
     return {
-        "columns": crc32(repr(source.columns).encode()),
-        "classes": crc32(repr([] if classes is None else classes.tolist()).encode()),
+        "columns": columns_checksum(source),
+        "classes": _classes_checksum(classes),
         "shape": [*transform.shape],
-        "mean and deviation": float(_sums(np.concatenate(common)[None])[0]) if common else 0.0,
+        "mean and deviation": _sum_of_scaling(transform.shift, transform.divisor),
         "samples": [samples[row] for row in looked_at.tolist()],
     }
+
+
+def columns_checksum(source: Source) -> int:
+    """A checksum of the names of the numeric columns and the target."""
+    return crc32(repr(source.columns).encode())
+
+
+def is_preparation_of(data: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> bool:
+    """Whether the content of a preparation.npz was derived from the data with this fingerprint."""
+    derived: dict[str, float] = {"classes": _classes_checksum(arrays["classes"])}
+    if arrays["shift"].ndim:
+        derived["mean and deviation"] = _sum_of_scaling(arrays["shift"], arrays["divisor"])
+    return not differences(data, derived)
 
 
 def held_out_digest(share: Share, rows: Rows, targets: Targets, ranks: RankGroup) -> str:
@@ -87,6 +100,15 @@ def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
         others = sum(not _alike(*pair) for pair in pairs)
         found[found.index("samples")] = f"{others} of {len(pairs)} samples that were compared"
     return found
+
+
+def _classes_checksum(classes: np.ndarray | None) -> int:
+    return crc32(repr([] if classes is None else classes.tolist()).encode())
+
+
+def _sum_of_scaling(shift: np.ndarray | None, divisor: np.ndarray | float | None) -> float:
+    parts = [np.ravel(values) for values in (shift, divisor) if values is not None]
+    return float(_sums(np.concatenate(parts)[None])[0]) if parts else 0.0
 
 
 def _alike(one: Any, other: Any) -> bool:

@@ -18,8 +18,9 @@ from hpctrain.data.held_memory import check_memory
 from hpctrain.data.order import SampleOrder
 from hpctrain.data.preparation_file import to_arrays
 from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
+from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.share import Partition, Share
-from hpctrain.data.sources.categories import with_categories
+from hpctrain.data.sources.categories import Categories, find_categories
 from hpctrain.data.sources.channels import ChannelsFirst, with_channels_first
 from hpctrain.data.sources.kinds import open_source, open_together
 from hpctrain.data.sources.names import shown
@@ -92,12 +93,14 @@ def open_data(
     free_bytes: float = math.inf,
     reduce: ReduceObjects | None = None,
     world: RankGroup | None = None,
+    saved: SavedPreparation | None = None,
 ) -> OpenedData:
     """Open, clean and measure the data, and prepare reading. All `size` ranks must call.
 
     `dtype` is that of inputs and of regression targets. `gather` returns every rank's value, in rank order, on every
     rank; it is used to agree, and an error on one rank is raised on all. `reduce`: see `RankGroup`. `world`: all
-    ranks that call, if there are several such groups; only the first of them lists and indexes files.
+    ranks that call, if there are several such groups; only the first of them lists and indexes files. `saved`: the
+    preparation of the weights that the job starts from.
 
     `predicts`: see `Job.predicts`. With "values" (or normalised targets) integer targets are values, otherwise labels
     of classes; with "classes" real numbers that are all integers are labels too; with "inputs" targets are not used.
@@ -107,7 +110,7 @@ def open_data(
     """
     ranks, dtype = RankGroup(rank, size, gather, reduce), np.dtype(dtype)
     of_classes = predicts == "classes"
-    sources = _open(settings, world or ranks, for_images, predicts)
+    sources = _open(settings, world or ranks, for_images, predicts, saved)
     ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
     main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
     if tests:
@@ -117,8 +120,11 @@ def open_data(
         train_rows, test_rows = split(main.kept, settings.test_fraction, settings.split_seed, settings.order)
     _check_shapes(parts)
     is_normalized = settings.normalize_targets == "standard"
-    targets = _targets(parts, dtype, predicts == "values" or is_normalized, ranks)
+    was_regression = predicts == "auto" and saved is not None and saved.is_regression
+    targets = _targets(parts, dtype, predicts == "values" or is_normalized or was_regression, ranks)
     uses_targets = predicts != "inputs"
+    if saved and uses_targets:
+        targets = saved.targets(targets)
     num_samples = sum(len(part.kept) for part in parts)
     describe = partial(notes_on_targets, main.share, train_rows, num_samples, targets, predicts, is_normalized)
     notes = ranks.each(describe) if uses_targets else []
@@ -130,6 +136,13 @@ def open_data(
     prepare = Preparation(_fit_transform(settings, dtype, main.share, measured, has_fill, ranks), targets)
     if len(measured) < len(train_rows) and (prepare.transform.shift is not None or targets.units):
         notes.append(f"mean and deviation are those of {len(measured):,} training samples, spread evenly over all")
+    # The fingerprint needs the mean and deviation of the present data, even if the saved ones are used.
+    train_fingerprint = fingerprint(main.share, train_rows, prepare, ranks)
+    if saved:
+        prepare = saved.scaling(prepare, main.share.source)
+        if not saved.is_resumed and prepare.transform.shift is not None:
+            origin = "the earlier run" if prepare.transform.shift is saved.arrays["shift"] else "the new data"
+            notes.append(f"inputs are normalised with the mean and deviation of {origin}")
     train_set = ranks.each(lambda: _dataset(main.share, train_rows, prepare))
     test_set = ranks.each(lambda: _dataset(parts[-1].share, test_rows, prepare)) if len(test_rows) else None
     target_shape = main.share.read_targets(train_rows[:0]).shape[1:]
@@ -138,7 +151,6 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
-    train_fingerprint = fingerprint(main.share, train_rows, prepare, ranks)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
     return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint)
 
@@ -186,10 +198,15 @@ def _options(settings: Data, predicts: str) -> SourceOptions:
     )
 
 
-def _open(settings: Data, ranks: RankGroup, for_images: bool, predicts: str) -> list[Source]:
+def _open(
+    settings: Data, ranks: RankGroup, for_images: bool, predicts: str, saved: SavedPreparation | None = None
+) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
     options = _options(settings, predicts)
     sources = [open_together(settings.source, options, ranks)]
+    if saved and (columns := ranks.once(partial(saved.columns, sources[0], settings.target))):
+        options = replace(options, features=columns[0], categories=columns[1])
+        sources = [open_together(settings.source, options, ranks)]
     categories = sources[0].words or options.categories
     if path := settings.test_path or _own_test_path(settings, sources[0], ranks):
         features, target = sources[0].columns or (options.features, options.target)
@@ -202,7 +219,10 @@ def _open(settings: Data, ranks: RankGroup, for_images: bool, predicts: str) -> 
         if not len(source):
             raise DataError(f"{source.name} contains no samples")
     if categories:
-        sources = with_categories(sources, categories, ranks)
+        words = find_categories(sources, categories, ranks)
+        if saved:
+            words = saved.categories(sources[0], words)
+        sources = [Categories(source, {name: np.array(words[name]) for name in words}) for source in sources]
     return [with_channels_first(source, settings.shape, settings.channels, for_images) for source in sources]
 
 

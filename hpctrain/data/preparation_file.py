@@ -1,15 +1,17 @@
 """The file preparation.npz of a run: how samples are prepared for its model, and the meaning of its outputs.
 
 It is all that is needed to use the model elsewhere: its inputs are `(samples - shift) / divisor`, and the predicted
-values are `outputs * target_divisor + target_shift`.
+values are `outputs * target_divisor + target_shift`. Each checkpoint has a copy in its state.
 """
 
 from __future__ import annotations
 
 import io
+from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from math import prod
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -18,6 +20,8 @@ from hpctrain.data.sources.files import reading
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.encryption.cipher import SecretKey
+
+STATE_FORMAT = 1
 
 
 def to_arrays(
@@ -64,12 +68,31 @@ def read_arrays(path: Path, key: SecretKey | None = None) -> dict[str, np.ndarra
     """The content of the file. Raises InputError."""
     with reading(str(path), TypeError, AttributeError):
         content = key.unseal(path.read_bytes(), [path.name], path) if key else path.read_bytes()
-        with np.lib.npyio.NpzFile(io.BytesIO(content)) as archive:
-            arrays = dict(archive)
-        try:
-            _check(arrays)
-        except KeyError as error:
-            raise ValueError(f"it has no array {error}") from None
+        return _decode(content)
+
+
+def to_state(arrays: Mapping[str, np.ndarray]) -> dict[str, Any]:
+    """The entry for the state of a checkpoint: the file in Base64, which keeps dtypes, NaN and every bit."""
+    content = io.BytesIO()
+    np.savez_compressed(content, **arrays)  # type: ignore[arg-type]
+    return {"format": STATE_FORMAT, "npz": b64encode(content.getvalue()).decode()}
+
+
+def from_state(entry: Mapping[str, Any], checkpoint: str) -> dict[str, np.ndarray]:
+    """The arrays of `to_state`; `checkpoint` is for messages. Raises DataError."""
+    with reading(f"the preparation in {checkpoint}", TypeError, AttributeError, KeyError):
+        if entry["format"] != STATE_FORMAT:
+            raise ValueError(f"it has format {entry['format']!r}, not {STATE_FORMAT}: install a newer hpctrain")
+        return _decode(b64decode(entry["npz"]))
+
+
+def _decode(content: bytes) -> dict[str, np.ndarray]:
+    with np.lib.npyio.NpzFile(io.BytesIO(content)) as archive:
+        arrays = dict(archive)
+    try:
+        _check(arrays)
+    except KeyError as error:
+        raise ValueError(f"it has no array {error}") from None
     return arrays
 
 

@@ -43,6 +43,7 @@ USED_WITH: Mapping[str, Mapping[str, Sequence[Any]]] = {
     "data.augment": {"task.kind": ("image_classification",)},
     "model.pretrained": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.pretrained_key": {"task.kind": (*_TEXT_TASKS, "image_classification")},
+    "model.revision": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.lora": {"task.kind": (*_TEXT_TASKS, "image_classification")},
     "model.channels": _of_model("cnn", "unet"),
     "model.kernel_size": _of_model("cnn", "unet"),

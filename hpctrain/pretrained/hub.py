@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
-from hpctrain.errors import EnvironmentProblem, HpctrainError, ModelError, is_out_of_memory
+from hpctrain.errors import EnvironmentProblem, HpctrainError, ModelError, SettingsError, is_out_of_memory
+from hpctrain.job.settings import Model
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.url import without_credentials
 from hpctrain.whole_file import read_json_object
@@ -26,15 +28,38 @@ def check_installed(*, lora: bool) -> None:
             raise EnvironmentProblem(f'task.kind needs the package {package}: pip install "hpctrain[pretrained]"')
 
 
-def model_folder(name: str, ranks: RankGroup, *, for_images: bool) -> Path:
+def model_folder(name: str, ranks: RankGroup, *, for_images: bool, revision: str = "") -> Path:
     """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
-    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images)))[0]
+    folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images, revision or None)))[0]
     hosts = ranks.gather("" if Path(folder).is_dir() else socket.gethostname())
     host = hosts[ranks.rank]
-    revision = None if Path(name) == Path(folder) else Path(folder).name
+    commit = commit_of(name, Path(folder)) or None
     is_first = bool(host) and hosts.index(host) == ranks.rank
-    found = ranks.collect(lambda: str(_fetch(name, for_images, revision)) if is_first else "")
+    found = ranks.collect(lambda: str(_fetch(name, for_images, commit)) if is_first else "")
     return Path(found[hosts.index(host)] if host else folder)
+
+
+def commit_of(name: str, folder: Path) -> str:
+    """The commit of a result of `model_folder`, after which the cache names it; empty for the user's own folder."""
+    return "" if Path(name) == folder else folder.name
+
+
+def revision_to_load(settings: Model, saved: Mapping[str, Any], *, is_resumed: bool) -> str:
+    """The commit that `saved` weights of this model were trained with, or else the setting. Raises SettingsError."""
+    commit = str(saved.get("commit", ""))
+    if not commit:
+        return settings.revision
+    if settings.pretrained != saved["name"]:
+        # A resumed run inherits the commit from its record, but a copy of the model in a folder has none.
+        return "" if settings.revision == commit and Path(settings.pretrained).is_dir() else settings.revision
+    if settings.revision in ("", saved["revision"], commit):
+        return commit
+    if is_resumed:
+        raise SettingsError(
+            f'model.revision is "{settings.revision}", but the run was trained with commit {commit} of '
+            f"{settings.pretrained}: omit it, or start again in another run.dir"
+        )
+    return settings.revision
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -43,7 +68,12 @@ def weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted({*index.get("weight_map", {}).values()}) or [_WEIGHTS]]
 
 
-def _fetch(name: str, for_images: bool, revision: str | None = None) -> Path:
+def _fetch(name: str, for_images: bool, revision: str | None) -> Path:
+    if revision and Path(name).is_dir():
+        raise SettingsError(
+            f'model.revision is "{revision}", but model.pretrained "{name}" is a folder, which has no revisions: omit '
+            "it, or rename the folder if the model of the hub is meant"
+        )
     folder = Path(name) if Path(name).is_dir() else _from_hub(name, for_images, revision)
     if lack := _lack(folder, for_images):
         raise ModelError(f'model.pretrained "{name}" {lack}')
@@ -65,10 +95,14 @@ def _from_hub(name: str, for_images: bool, revision: str | None) -> Path:
             )
             snapshot_download(name, revision=folder.name, allow_patterns=[file.name for file in weight_files(folder)])
     except Exception as error:  # those of the hub, of its HTTP client, and of the disk
+        model, download = f'model.pretrained "{without_credentials(name)}"', "hf download NAME"
+        if revision:
+            model += f' at model.revision "{revision}"'
+            download += f" --revision {revision}"
         raise ModelError(
-            f'model.pretrained "{without_credentials(name)}" is no folder on {socket.gethostname()} (in {Path.cwd()}), '
+            f"{model} is no folder on {socket.gethostname()} (in {Path.cwd()}), "
             f"is not in the cache {constants.HF_HUB_CACHE}, and cannot be downloaded ({_first_line(error)}): check the "
-            "name; a private or gated model needs `hf auth login`; for nodes without internet, run `hf download NAME` "
+            f"name; a private or gated model needs `hf auth login`; for nodes without internet, run `{download}` "
             "on a login node"
         ) from None
     return folder

@@ -14,10 +14,12 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset
 
 from hpctrain.data.order import hold_out, is_sorted, num_held_out
+from hpctrain.data.saved_preparation import misfit_error
+from hpctrain.data.sources.names import not_among, shown
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.hub import check_installed, loading, model_folder
+from hpctrain.pretrained.hub import check_installed, commit_of, loading, model_folder, revision_to_load
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.torch_weights import load_unread
 from hpctrain.tracing.torch_deferred_init import defer, materialize
@@ -31,6 +33,7 @@ class PretrainedTask(Task):
 
     Attributes:
         fingerprint, test_fingerprint, report: see `TrainingData`; `datasets` fills them.
+        commit: of the model on the hub; empty for a folder.
         replaced_config: the entries of the model's config that have other values in training.
     """
 
@@ -38,12 +41,15 @@ class PretrainedTask(Task):
     peft_type: str | None = None
     reads_images = False
 
-    def __init__(self, data: Data, model: Model, ranks: RankGroup) -> None:
-        """Raises EnvironmentProblem and ModelError."""
+    def __init__(self, data: Data, model: Model, ranks: RankGroup, saved: Mapping[str, Any], is_resumed: bool) -> None:
+        """`saved`: what `describe_model` returned for the weights that will be loaded, if any. Raises InputError."""
+        self._saved, self._is_resumed = saved, is_resumed
         self._data, self._settings, self._ranks = data, model, ranks
         self._name = f'model.pretrained "{model.pretrained}"'
         ranks.each(lambda: check_installed(lora=bool(model.lora)))
-        self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images)
+        revision = ranks.once(lambda: revision_to_load(model, saved, is_resumed=is_resumed))
+        self.folder = model_folder(model.pretrained, ranks, for_images=self.reads_images, revision=revision)
+        self.commit = commit_of(model.pretrained, self.folder)
         self.fingerprint: dict[str, int] = {}
         self.test_fingerprint = ""
         self.report: list[str] = []
@@ -87,6 +93,13 @@ class PretrainedTask(Task):
     def describe_data(self) -> tuple[str, tuple[str, ...], Mapping[str, int], str]:
         """Their name, and report and fingerprints of `TrainingData`. After `datasets`."""
         return self._data.path or self._data.source, (*self.report,), self.fingerprint, self.test_fingerprint
+
+    def describe_model(self) -> dict[str, Any]:
+        """The entry for checkpoints: the model's name, the revision that the run first asked for, and its commit."""
+        revision = self._settings.revision or "main"
+        if self.commit == self._saved.get("commit") and self._settings.revision in ("", self.commit):
+            revision = self._saved["revision"]
+        return {"name": self._settings.pretrained, "revision": revision, "commit": self.commit}
 
     def model(self) -> torch.nn.Module:
         """With all its weights."""
@@ -156,7 +169,7 @@ class PretrainedTask(Task):
         )
         model.name_or_path = model.config.name_or_path = self._settings.pretrained  # the adapter names its base
         with loading(f"model.lora for {self._name}"):
-            adapted = get_peft_model(model, config).train()
+            adapted = get_peft_model(model, config, revision=self.commit or None).train()
         for layer in model.base_model.modules():
             if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
                 layer.eval()  # an adapter does not hold their statistics
@@ -193,6 +206,10 @@ class Classifier(PretrainedTask):
         """The names of the classes, with which the model can be created without the data."""
         return {"classes": [*self.config.id2label.values()]}
 
+    def describe_model(self) -> dict[str, Any]:
+        """The entry also has the names of the classes."""
+        return {**super().describe_model(), **self.state_dict()}
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """For the next call of `model`."""
         names = state["classes"]
@@ -200,7 +217,30 @@ class Classifier(PretrainedTask):
         self.config.problem_type = "single_label_classification"
 
     def _number_classes(self, train: Sequence[str], test: Sequence[str]) -> dict[str, int]:
-        """The number of each label. A model that has these classes already keeps their order and its names."""
+        """The number of each label."""
+        labels, names = self._saved_classes(sorted({*train, *test})) or self._new_classes(train, test)
+        self.load_state_dict({"classes": names})
+        self.fingerprint["classes"] = crc32(repr(labels).encode())
+        self.report.append(f"{len(names):,} classes: {', '.join(names[:10])}{', ...' * (len(names) > 10)}")
+        return {label: number for number, label in enumerate(labels)}
+
+    def _saved_classes(self, present: Sequence[str]) -> tuple[list[str], list[str]] | None:
+        """The labels and names of the classes of the weights that will be loaded, if the data have no others."""
+        names = self._saved.get("classes")
+        if not names:
+            return None
+        unknown = not_among(present, names)
+        if not unknown:
+            return names, names
+        numbers = [*map(str, range(len(names)))]
+        if dict(enumerate(names)) == self.config.id2label and not not_among(present, numbers):
+            return numbers, names  # the data number the classes that the pretrained model names
+        if self._is_resumed:
+            raise misfit_error(f"the targets have the new classes {shown(unknown)} (known: {shown(names)})")
+        return None
+
+    def _new_classes(self, train: Sequence[str], test: Sequence[str]) -> tuple[list[str], list[str]]:
+        """The labels and names of the classes. A model that has them already keeps their order and its names."""
         if unknown := sorted({*test} - {*train}):
             raise DataError(f'{self._data.test_path} has the class "{unknown[0]}", but {self._data.path} has not')
         if len(train) < 2:
@@ -212,10 +252,7 @@ class Classifier(PretrainedTask):
             labels = names = known
         elif labels == [*map(str, range(len(known)))] and known[0] != "LABEL_0":
             names = known
-        self.load_state_dict({"classes": names})
-        self.fingerprint["classes"] = crc32(repr(labels).encode())
-        self.report.append(f"{len(names):,} classes: {', '.join(names[:10])}{', ...' * (len(names) > 10)}")
-        return {label: number for number, label in enumerate(labels)}
+        return labels, names
 
     def loss(self, outputs: Any, batch: Any) -> torch.Tensor:
         """Cross-entropy."""

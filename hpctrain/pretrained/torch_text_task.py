@@ -74,6 +74,8 @@ class TextTask(PretrainedTask):
         tokenizer.backend_tokenizer.no_truncation()
         rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()
         key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
+        if self.commit:  # `rules` lacks some of the tokenizer's config, such as the side on which it cuts
+            key.append(self.commit)
         cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
         if self.access:
             cache = ranks.collect(lambda: cache if ranks.rank else _private_cache(cache))[0]

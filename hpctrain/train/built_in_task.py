@@ -10,15 +10,20 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
+from hpctrain.data.fingerprint import differences
 from hpctrain.data.loader import Loader
 from hpctrain.data.open import OpenedData
+from hpctrain.data.preparation_file import to_state
+from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import SettingsError
-from hpctrain.job.settings import Job, Parallel
+from hpctrain.formatting import listed
+from hpctrain.job.settings import Data, Job, Parallel
 from hpctrain.launch.stage.staged import StagedCopies
 from hpctrain.layers.blocks import LayerBlocks
 from hpctrain.layout.mesh import Mesh
@@ -35,6 +40,7 @@ from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings,
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import TaskOnRank
+from hpctrain.train.weights_origin import preparation_of, read_origin
 from hpctrain.url import is_url
 
 if TYPE_CHECKING:  # most jobs do not need this import
@@ -50,11 +56,23 @@ class BuiltInTask:
         self._retries = Retries(
             job.data.retries, job.data.timeout_seconds, lambda: bool(run.stop_request), expect_delay
         )
+        read = partial(self._saved_preparation, job.training.new_weights)
+        self._saved = read_origin(run, job.training.initial_weights, read)
+
+    def _saved_preparation(self, new_weights: Sequence[str], checkpoint: Checkpoint) -> SavedPreparation | None:
+        arrays = preparation_of(checkpoint)
+        if arrays is None:
+            return None
+        is_resumed = self._run.checkpoint is not None
+        has_new_weights = bool(new_weights) and not is_resumed
+        return SavedPreparation(arrays, checkpoint.state.get("data", {}), is_resumed, has_new_weights)
 
     def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
         """From the section `data`."""
-        source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws)
+        source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws, self._saved)
         data = source.open(self._run.world, mesh, self._staged, self._retries)
+        if self._run.checkpoint and self._saved is None and job.data.changed == "accept":
+            _check_same_encoding(job.data, self._run.checkpoint, data)
         _check_balance(job.parallel, data.train)
         return data
 
@@ -132,7 +150,11 @@ class BuiltInTask:
             model_name=job.model.factory or job.model.kind,
             numbers=f"{job.training.dtype}, {job.model.engine}",
             model_state=model_state,
-            state={**model_state.layout(), **(cut.chunks.state() if cut.chunks else {})},
+            state={
+                **model_state.layout(),
+                **(cut.chunks.state() if cut.chunks else {}),
+                "preparation": to_state(data.preparation),
+            },
             expected=cut.forecast,
             notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [],
             retries=self._retries if is_remote else None,
@@ -184,6 +206,15 @@ class _TimedCut:
         from hpctrain.train.forecast.step_forecast import time_model
 
         return time_model(self.job, self.workload, self.model)
+
+
+def _check_same_encoding(settings: Data, checkpoint: Checkpoint, data: OpenedData) -> None:
+    """Raise DataError if the data may be encoded otherwise than for a checkpoint whose preparation is lost."""
+    compared = ["columns", "classes"]
+    if settings.categories:  # they only show in the values
+        compared += ["mean and deviation", "samples"]
+    if changed := differences(checkpoint.state.get("data", {}), {name: data.fingerprint[name] for name in compared}):
+        raise misfit_error(f"{listed(changed)} differ, and the preparation.npz of {checkpoint.path} is lost")
 
 
 def _check_balance(settings: Parallel, samples: Dataset) -> None:

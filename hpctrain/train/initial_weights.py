@@ -28,6 +28,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.signing import verify_signature
+from hpctrain.train.initial_names import ChangedNames, changed_names
 
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt", ".pkl")
 _CONVERT = (
@@ -64,25 +65,33 @@ def load_weights(model: Any, path: str | Path, *, new_weights: Sequence[str] = (
     Raises SettingsError, on all ranks, if the weights cannot be read or do not fit.
     """
     patterns = [new_weights] if isinstance(new_weights, str) else new_weights
-    _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"))
+    _load(Path(path), patterns, synchronizer_of(model, "load_weights()"), model, ("load_weights()", "new_weights"), {})
 
 
-def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any) -> str:
-    """`load_weights` for a job; returns a note."""
+def load_initial_weights(settings: Training, synchronizer: Synchronizer, module: Any, state: Mapping[str, Any]) -> str:
+    """`load_weights` for a job whose checkpoints have this `state`; returns a note."""
     world, path = synchronizer.plan.world, Path(settings.initial_weights)
     if key := settings.initial_weights_key:
         ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
         ranks.each(lambda: None if world.rank else verify_signature(path, key))
     labels = "training.initial_weights", "training.new_weights"
-    return _load(path, settings.new_weights, synchronizer, module, labels)
+    return _load(path, settings.new_weights, synchronizer, module, labels, state)
 
 
-def _load(path: Path, patterns: Sequence[str], synchronizer: Synchronizer, module: Any, labels: tuple[str, str]) -> str:
+def _load(
+    path: Path,
+    patterns: Sequence[str],
+    synchronizer: Synchronizer,
+    module: Any,
+    labels: tuple[str, str],
+    state: Mapping[str, Any],
+) -> str:
     """`labels`: what messages call the path and the patterns."""
     world = synchronizer.plan.world
     ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
     try:
-        given, description = _open(path, world.comm, ranks)
+        given, description, checkpoint = _open(path, world.comm, ranks)
+        changes = ranks.once(lambda: changed_names(checkpoint, state) if checkpoint else [])
     except CheckpointError as error:
         raise SettingsError(f"{labels[0]}: {error}") from None
     with synchronizer.state.full_state() as segments:
@@ -102,7 +111,10 @@ def _load(path: Path, patterns: Sequence[str], synchronizer: Synchronizer, modul
             given |= {name: found for name in names if name in expected}
     new = [name for name in expected if is_new(name) and name not in given]
     given |= {name: _Given(expected[name].shape, partial(fresh.read, f"model/{name}")) for name in new}
-    _check_fit(path, given, expected, labels)
+    _check_fit(path, given, expected, labels, changes)
+    for change in changes:
+        change.check([expected[name].shape for name in new])
+        description += f"; {change}"
     synchronizer.state.load_full_state(_Converted(given, expected))
     return f"starts from {description}" + f"; new: {_some(new)}" * bool(new)
 
@@ -111,12 +123,12 @@ def _matches(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
-def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _Given], str]:
-    """The arrays by the names of `state_dict()`, and what they are."""
+def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _Given], str, reader.Checkpoint | None]:
+    """The arrays by the names of `state_dict()`, what they are, and their checkpoint."""
     kind = ranks.collect(lambda: _kind_of(path))[0]
     if kind == "file":
         file = ranks.each(lambda: WeightFile(path))
-        return {name: _Given(shape, partial(file.read, name)) for name, shape in file.shapes.items()}, str(path)
+        return {name: _Given(shape, partial(file.read, name)) for name, shape in file.shapes.items()}, str(path), None
     folder = path.parent if kind == "checkpoint" else RunDir(path).checkpoints
     key = ranks.collect(lambda: None if comm.rank else read_wrapped(folder, Keyring.current().source))[0]
     found, problems = (
@@ -128,7 +140,7 @@ def _open(path: Path, comm: Communicator, ranks: RankGroup) -> tuple[dict[str, _
         )
     arrays = weight_arrays(found)
     given = {name: _Given(found.arrays[array].shape, partial(found.read, array)) for name, array in arrays.items()}
-    return given, "; ".join([f"{describe_weights(found)} of {path}", *problems])
+    return given, "; ".join([f"{describe_weights(found)} of {path}", *problems]), found
 
 
 def _kind_of(path: Path) -> str:
@@ -145,7 +157,11 @@ def _kind_of(path: Path) -> str:
 
 
 def _check_fit(
-    path: Path, given: Mapping[str, _Given], expected: Mapping[str, ArrayKind], labels: tuple[str, str]
+    path: Path,
+    given: Mapping[str, _Given],
+    expected: Mapping[str, ArrayKind],
+    labels: tuple[str, str],
+    changes: Sequence[ChangedNames],
 ) -> None:
     problems = {
         "missing there": [name for name in expected if name not in given],
@@ -157,6 +173,7 @@ def _check_fit(
         ],
     }
     if listed := "; ".join(f"{problem}: {_some(names)}" for problem, names in problems.items() if names):
+        listed = "; ".join([*map(str, changes), listed])
         layers = dict.fromkeys(
             name.split()[0].rpartition(".")[0] or name for names in problems.values() for name in names
         )

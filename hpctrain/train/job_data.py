@@ -8,6 +8,7 @@ from functools import partial
 from hpctrain.collectives.group import Group
 from hpctrain.comm.object_tree import reduce_objects
 from hpctrain.data.open import OpenedData, open_data
+from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import DataError, StoreUnavailableError
@@ -25,6 +26,7 @@ class JobData:
     Attributes:
         settings, training: the sections of the settings.
         predicts, sees_images, draws: see the properties of `Job`.
+        saved: the preparation of the weights that the job starts from.
     """
 
     settings: Data
@@ -32,6 +34,7 @@ class JobData:
     predicts: str
     sees_images: bool
     draws: bool
+    saved: SavedPreparation | None = None
 
     def open(self, world: Group, mesh: Mesh, staged: StagedCopies, retries: Retries) -> OpenedData:
         """All ranks. Those of a replica get the same samples. Reads from copies if there are some."""
@@ -79,6 +82,7 @@ class JobData:
             for_images=self.sees_images,
             free_bytes=room.rank_bytes,
             world=world,
+            saved=self.saved,
         )
         if not self.training.reproducible:
             return open_as(settings, rank=ranks.rank, size=ranks.size, gather=ranks.gather, reduce=ranks.reduce)

@@ -15,14 +15,16 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import best_name
 from hpctrain.checkpoint.reader import Checkpoint, newest, read
 from hpctrain.checkpoint.weights import EMA, describe_weights, weight_arrays
 from hpctrain.comm.solo import Solo
 from hpctrain.data.dataset import Preparation
+from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.data.open import open_data
-from hpctrain.data.preparation_file import from_arrays, read_arrays
+from hpctrain.data.preparation_file import from_arrays, from_state, read_arrays
 from hpctrain.data.sources.categories import one_hot
 from hpctrain.data.sources.channels import channels_first
 from hpctrain.data.sources.csv_cells import as_numbers
@@ -38,6 +40,7 @@ from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.signing import verify_signature
 from hpctrain.train.task import Task
+from hpctrain.train.weights_origin import run_dir_of
 
 _SAMPLES_AT_ONCE = 256
 _Weights = Mapping[str, Callable[[], np.ndarray]]  # functions that read them, by name
@@ -184,7 +187,7 @@ def load_model(
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
     `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
-    newest of all in `runs/`. A run without preparation.npz also needs its training data.
+    newest of all in `runs/`. It may also be the path of one checkpoint in a run directory.
 
     `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
     has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
@@ -193,17 +196,7 @@ def load_model(
 
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
-    run_dir = find_run(str(run), is_trained=True)
-    if public_key is not None:
-        verify_signature(run_dir.path, public_key)
-    run_dir = RunDir(run_dir.path, checkpoint_key(run_dir.checkpoints, key_file))
-    checkpoint, problems = (
-        (read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key), [])
-        if best
-        else newest(run_dir.storage, Solo())
-    )
-    if checkpoint is None:
-        raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
+    run_dir, checkpoint = _find_checkpoint(run, best, key_file, public_key)
     record = read_record(run_dir.job)
     if record.script:
         command = shell_line(["hpctrain", "checkpoint", "export", str(run_dir.path), "model.safetensors"])
@@ -241,7 +234,46 @@ def load_model(
     return TrainedModel(module, checkpoint.step, features, prepare, compute, job.reconstructs, *shapes, *kinds)
 
 
+def _find_checkpoint(
+    run: str | Path, best: bool, key_file: str | Path, public_key: str | Path | None
+) -> tuple[RunDir, Checkpoint]:
+    """The run directory with its key, and the checkpoint that these arguments of `load_model` name."""
+    path = Path(run).expanduser()
+    has_files = (path / manifest.NAME).exists() and (path / manifest.STATE).exists()
+    is_checkpoint = has_files or path.match("checkpoints/step-*")
+    if is_checkpoint and best:
+        raise InputError(f"{path} is one checkpoint: omit best=True, or name its run directory")
+    run_dir = run_dir_of(path) if is_checkpoint else find_run(str(run), is_trained=True)
+    if run_dir is None:
+        raise InputError(f"{path} is not in the folder checkpoints of a run directory, whose job.json names the model")
+    if public_key is not None:
+        verify_signature(run_dir.path, public_key)
+    run_dir = RunDir(run_dir.path, checkpoint_key(run_dir.checkpoints, key_file))
+    if is_checkpoint:
+        return run_dir, read(path.resolve(), Solo(), run_dir.key)
+    if best:
+        return run_dir, read(run_dir.checkpoints / best_name(run_dir.checkpoints), Solo(), run_dir.key)
+    checkpoint, problems = newest(run_dir.storage, Solo())
+    if checkpoint is None:
+        raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
+    return run_dir, checkpoint
+
+
 def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
+    """The preparation in the checkpoint, or else that of its run."""
+    if "preparation" in checkpoint.state:
+        return from_state(checkpoint.state["preparation"], str(checkpoint.path))
+    arrays = _preparation_of_run(run_dir, record, checkpoint)
+    if not is_preparation_of(checkpoint.state.get("data", {}), arrays):
+        say(
+            f"hpctrain: {checkpoint.path} was trained with other classes, categories or scaling than its run has now, "
+            "so predictions may be wrong",
+            file=sys.stderr,
+        )
+    return arrays
+
+
+def _preparation_of_run(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:
     """The content of preparation.npz. For a run of the first release, which wrote none, it is found from the data."""
     if run_dir.preparation.exists():
         return read_arrays(run_dir.preparation, run_dir.key)

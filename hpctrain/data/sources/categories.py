@@ -78,13 +78,12 @@ class Categories(Source):
         return names[position - self._width]
 
 
-def with_categories(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup) -> list[Source]:
-    """The sources with these columns as categories; the words of all sources are combined. All ranks must call."""
+def find_categories(sources: Sequence[Source], names: Sequence[str], ranks: RankGroup) -> dict[str, list[str]]:
+    """The sorted words of each of these columns, in all sources together. All ranks must call."""
     found = ranks.merged(
         lambda: _distinct(sources, names, ranks), lambda one, other: {name: one[name] | other[name] for name in names}
     )
-    words = {name: np.array(sorted(found[name])) for name in names}
-    return [Categories(source, words) for source in sources]
+    return {name: sorted(found[name]) for name in names}
 
 
 def one_hot(column: str, values: Iterable[Any], words: Sequence[str]) -> np.ndarray:

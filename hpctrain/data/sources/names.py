@@ -132,6 +132,12 @@ def left_out(index: Iterable[str], chosen: Selection) -> tuple[str, ...]:
     return (f"{shown(unused)} is the index of the rows and no feature",) if unused else ()
 
 
+def not_among(names: Iterable[str], known: Iterable[str]) -> list[str]:
+    """The names that are not known, in their order."""
+    known = {*known}
+    return [name for name in names if name not in known]
+
+
 def shown(names: Sequence[str]) -> str:
     """The first of them, in words."""
     return one_line(", ".join(names[:_SHOWN_NAMES])) + (", ..." if len(names) > _SHOWN_NAMES else "") or "none"

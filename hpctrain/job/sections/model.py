@@ -34,6 +34,9 @@ class Model(Section):
     pretrained: FilePath = Field(
         "", description="task.kind: a model of transformers, by its name on the hub or its folder"
     )
+    revision: str = Field(
+        "", description="branch, tag or commit of model.pretrained on the hub; a run keeps the commit it began with"
+    )
     pretrained_key: FilePath = Field("", description="public key whose signature the folder model.pretrained must have")
     lora: dict[str, Any] = Field(
         {}, description='task.kind: train only adapters, {r = 8, targets = ["q_proj"], alpha = 8, dropout = 0.0}'

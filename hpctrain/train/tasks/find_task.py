@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from hpctrain.errors import ModelError, SettingsError
@@ -34,13 +34,23 @@ def task_factory(settings: job.Task) -> Callable[..., Any]:
     return factory
 
 
-def create_task(whole: job.Job, ranks: RankGroup = _ALONE) -> Task:
-    """All `ranks`. Raises subclasses of InputError; an error inside the factory itself is not changed."""
+def create_task(
+    whole: job.Job, ranks: RankGroup = _ALONE, saved: Mapping[str, Any] | None = None, *, is_resumed: bool = False
+) -> Task:
+    """All `ranks`. Raises subclasses of InputError; an error inside the factory itself is not changed.
+
+    `saved`: for `task.kind`, the result of `pretrained_of` for the weights that will be loaded.
+    """
     settings = whole.task
     if settings.kind:
         if key := whole.model.pretrained_key:
             ranks.each(lambda: None if ranks.rank else verify_signature(whole.model.pretrained, key))
-        pretrained = find_function("task.kind", _KINDS[settings.kind])(whole.data, whole.model, ranks)
+        saved = {**(saved or {})}
+        if whole.training.new_weights and not is_resumed:  # a new head gets the classes of the new data
+            saved.pop("classes", None)
+        pretrained = find_function("task.kind", _KINDS[settings.kind])(
+            whole.data, whole.model, ranks, saved, is_resumed
+        )
         pretrained.access = whole.run.access
         return cast(Task, pretrained)
     task = task_factory(settings)(**settings.options)

@@ -72,7 +72,8 @@ def load_task(
 
     with generators_kept():
         try:
-            task: Any = given or seeded(job.run.seed, partial(create_task, job))
+            create = partial(create_task, job, saved=checkpoint.state.get("pretrained"), is_resumed=True)
+            task: Any = given or seeded(job.run.seed, create)
         except ModelError as error:
             raise ModelError(f"{error}" if job.task.kind else f"{error}; or {advice}") from None
         if job.task.kind and "task" in objects:  # the classes of its model

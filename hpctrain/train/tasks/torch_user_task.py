@@ -42,6 +42,7 @@ from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
 from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
+from hpctrain.train.weights_origin import pretrained_of, read_origin
 
 if TYPE_CHECKING:
     from hpctrain.costs.mesh_step import MeshStep
@@ -55,7 +56,9 @@ class UserTask:
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._returns_model = task is not None  # to the script that has called `fit`
         self._device = self._ranks.each(lambda: run.device)
-        self._task = self._ranks.each(lambda: task or seeded(run.seed, partial(create_task, job, self._ranks)))
+        saved = read_origin(run, job.training.initial_weights, pretrained_of) if job.task.kind else None
+        create = partial(create_task, job, self._ranks, saved, is_resumed=run.checkpoint is not None)
+        self._task = self._ranks.each(lambda: task or seeded(run.seed, create))
         self._ranks.each(lambda: check_methods(self._task, job))
 
     def open_data(self, job: Job, mesh: Mesh) -> TaskData:
@@ -165,6 +168,7 @@ class UserTask:
             learning_rate=of_settings if scheduler is None else lambda *_: float(first.param_groups[0]["lr"]),
             model_name=f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",
+            state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
             expected=expected,
             callbacks=callbacks,
         )
