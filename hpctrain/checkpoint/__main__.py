@@ -114,6 +114,8 @@ def _show(given: Namespace) -> int:
     checkpoint = _newest(given.path, given.key_file)
     say(f"{checkpoint.path}: step {checkpoint.step}, written {checkpoint.written} UTC, {checkpoint.num_bytes:,} bytes")
     for name, value in checkpoint.state.items():
+        if name == "preparation":  # a file in Base64
+            continue
         is_tracked = name == "tracked" and isinstance(value, dict)  # whole states, with those of random generators
         say(f"  {name:<13}  {', '.join(value.get('objects', ())) if is_tracked else value}")
     rows = [

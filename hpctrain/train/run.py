@@ -65,11 +65,13 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     run.startup.end("resume")
     trainer = build_trainer(asked, run, staged, task)
     job = asked.model_copy(update={"parallel": trainer.parallel})  # with what was chosen automatically
+    if pretrained := trainer.state.get("pretrained"):  # the record names the commit, because a branch moves
+        job = job.model_copy(update={"model": job.model.model_copy(update={"revision": pretrained["commit"]})})
     run.session.strategy = job.parallel.strategy
     if checkpoint is not None:
         notes += resume(trainer, checkpoint, changed=job.data.changed, is_newest=job.run.resume == "auto")
     elif job.training.initial_weights:
-        notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module),)
+        notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module, trainer.state),)
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private
 
