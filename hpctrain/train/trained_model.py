@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -187,7 +188,7 @@ def load_model(
     """The model of a run with the weights of its newest whole checkpoint. Any process, alone, on the CPU.
 
     `run` is a run directory, or the name of a job, of which the newest run with a checkpoint is taken; without one, the
-    newest of all in `runs/`. It may also be the path of one checkpoint in a run directory.
+    newest of all in `runs/`. It may also be the path of one checkpoint.
 
     `best`: the checkpoint that `checkpoint.keep_best` has kept. `ema`: the moving average of the weights, if the run
     has one. `task`: in place of the result of `task.factory`, e.g. one that `hpctrain.fit` got with other arguments.
@@ -197,7 +198,7 @@ def load_model(
     Returns a `TrainedModel`, or for the run of a task a `TrainedTask`. Raises InputError if there is no such run.
     """
     run_dir, checkpoint = _find_checkpoint(run, best, key_file, public_key)
-    record = read_record(run_dir.job)
+    record = _record(run_dir, checkpoint)
     if record.script:
         command = shell_line(["hpctrain", "checkpoint", "export", str(run_dir.path), "model.safetensors"])
         raise InputError(
@@ -243,12 +244,15 @@ def _find_checkpoint(
     is_checkpoint = has_files or path.match("checkpoints/step-*")
     if is_checkpoint and best:
         raise InputError(f"{path} is one checkpoint: omit best=True, or name its run directory")
-    run_dir = run_dir_of(path) if is_checkpoint else find_run(str(run), is_trained=True)
-    if run_dir is None:
-        raise InputError(f"{path} is not in the folder checkpoints of a run directory, whose job.json names the model")
+    if is_checkpoint:
+        run_dir = run_dir_of(path) or RunDir(path)  # a checkpoint that was copied alone stands for its run
+        folder = path.resolve().parent
+    else:
+        run_dir = find_run(str(run), is_trained=True)
+        folder = run_dir.checkpoints
     if public_key is not None:
         verify_signature(run_dir.path, public_key)
-    run_dir = RunDir(run_dir.path, checkpoint_key(run_dir.checkpoints, key_file))
+    run_dir = RunDir(run_dir.path, checkpoint_key(folder, key_file))
     if is_checkpoint:
         return run_dir, read(path.resolve(), Solo(), run_dir.key)
     if best:
@@ -257,6 +261,15 @@ def _find_checkpoint(
     if checkpoint is None:
         raise InputError("; ".join(problems) or f"{run_dir.path} has no checkpoint")
     return run_dir, checkpoint
+
+
+def _record(run_dir: RunDir, checkpoint: Checkpoint) -> JobRecord:
+    """The job.json of the run, or else its copy in the checkpoint."""
+    if run_dir.job.exists():
+        return read_record(run_dir.job)
+    if content := checkpoint.state.get("run", {}).get("record"):
+        return read_record(run_dir.job, json.dumps(content))
+    raise DataError(f"{checkpoint.path} needs the {run_dir.job.name} of its run directory, which names the model")
 
 
 def _preparation(run_dir: RunDir, record: JobRecord, checkpoint: Checkpoint) -> Mapping[str, np.ndarray]:

@@ -13,7 +13,7 @@ import hpctrain
 from hpctrain import key
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, InputError, SettingsError
-from hpctrain.run_dir.continued_job import load_continued
+from hpctrain.start.load import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer
@@ -64,10 +64,20 @@ def test_a_checkpoint_alone_has_the_meaning_of_its_weights(group, folder):
     train(folder / "branch", OTHER, 2, f"run.resume={folder / 'copy'}", "data.changed=accept")
     train(folder / "tuned", OTHER, 1, f"training.initial_weights={folder / 'copy'}")
     train(folder / "tuned", OTHER, 2, "run.resume=auto")
-    assert [meaning(folder / name) for name in (FIRST, "branch", "tuned")] == [expected] * 3
+    assert [meaning(folder / name) for name in (FIRST, "copy", "branch", "tuned")] == [expected] * 4
     assert hpctrain.load_model(folder / "tuned/checkpoints/step-00000001").step == 1
-    with pytest.raises(InputError, match="is not in the folder checkpoints of a run"):
-        hpctrain.load_model(folder / "copy")
+    with pytest.raises(InputError, match="is one checkpoint: omit best"):
+        hpctrain.load_model(folder / "copy", best=True)
+
+
+@pytest.mark.slow
+def test_a_roll_back_keeps_it_and_so_does_what_is_set_aside(group, folder):
+    train(folder / "run", TABLE, 2, "checkpoint.every_steps=1")
+    expected = meaning(folder / "run")
+    train(folder / "run", OTHER, 3, f"run.resume={folder / FIRST}", "data.changed=accept")
+    (set_aside,) = folder.glob("run/set-aside/*/checkpoints/step-00000002")
+    assert meaning(folder / "run") == meaning(set_aside) == expected
+    assert hpctrain.load_model(set_aside).step == 2
 
 
 @pytest.mark.slow
