@@ -174,6 +174,7 @@ def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
     return {
         name: f"{name} was {written(value)} and is {written(now[name])}"
         for name, value in record.settings.items()
+        if name != "model.revision"  # the record has the commit, which a resumed run keeps
         if name not in OF_ONE_START and not (is_open and name.startswith("parallel."))
         if now.get(name, value) != value and (name in given or name.startswith("parallel."))
     }

@@ -27,8 +27,8 @@ class Run(Section):
     resume: FilePath = Field(
         "no",
         description='"no"; "auto": continue from the newest complete checkpoint in run.dir (without run.dir: '
-        "in the newest run directory of this job), or start from the beginning if there is none; or the path of a "
-        "checkpoint. Settings that are not given are those of the continued run",
+        "in the newest run directory of this job), or start from the beginning if it never had one; or the path of a "
+        "checkpoint, to branch or roll back. Settings that are not given are those of the continued run",
     )
     private: bool = Field(
         False, description="only the owner can use the files of the run; always so with encryption or privacy"
