@@ -82,7 +82,6 @@ class BestCheckpoint:
         """Write what has changed, now and from now on. Any rank."""
         if self._has_changed and self._ranks.rank == 0:
             write_best(self._run_dir.checkpoints, *filter(None, [self._best, *self._others]))
-            prune(self._storage, self._settings.keep)
         self.is_held = self._has_changed = False
 
     def go_on(self) -> None:
@@ -99,6 +98,8 @@ class BestCheckpoint:
         regular = self._best.regular if is_extra and self._best else None
         previous = (regular.value, regular.step) if regular else None
         self._set(Best(*self.metric, value, step, is_extra, previous, self._data))
+        if not self.is_held:
+            self._ranks.once(lambda: prune(self._storage, self._settings.keep))
 
     def summary(self) -> dict[str, Any] | None:
         """The entry `best` of summary.json. Any rank."""
