@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 import threading
@@ -22,6 +23,24 @@ _LONG_SECONDS = 2.0
 _MOST_GROUPS = 16
 _LONGEST_ERROR = 160  # characters
 _MOST_CALLS = 3  # maximum number of calls of each kind in a message
+_READING_FRAMES = threading.RLock()
+
+
+def main_thread_stack() -> tuple[str, list[str]]:
+    """The `place` of its `user_frame`, and its `stack`. Any thread.
+
+    Python 3.11 may collect garbage while it creates the object for a frame. If a finalizer then lets the main thread
+    run, that frame is gone, and the process crashes. The threshold stops collections, since other code switches
+    `gc.disable` on and off in the main thread.
+    """
+    with _READING_FRAMES:
+        thresholds = gc.get_threshold()
+        gc.set_threshold(0)
+        try:
+            frame = sys._current_frames()[threading.main_thread().ident or 0]
+            return place(user_frame(frame)), stack(frame)
+        finally:
+            gc.set_threshold(*thresholds)
 
 
 @dataclass(frozen=True)
@@ -74,9 +93,9 @@ class RankStatus:
     @classmethod
     def own(cls, recorder: FlightRecorder, ended: bool) -> RankStatus:
         """The status of this process. Any thread may call it."""
-        frame = sys._current_frames()[threading.main_thread().ident or 0]
+        user_place, frames = main_thread_stack()
         status = cls.of_log(recorder.log(), recorder.now())
-        status = replace(status, place=place(user_frame(frame)), stack=stack(frame))
+        status = replace(status, place=user_place, stack=frames)
         status = replace(status, failure=recorder.failure, num_calls=recorder.num_calls(_MOST_GROUPS))
         awaited, error = recorder.on_device()
         inside = [*status.inside, awaited] if awaited else status.inside
