@@ -1,13 +1,14 @@
 """The guard: a process that cleans up after a supervisor, however that ends.
 
 It reads a pipe from the supervisor, which the system closes even after SIGKILL. If both are killed, the next
-supervisor on this node finds their folder without a lock.
+supervisor on this node finds their folder without a lock. In a Slurm job the guard also keeps the sentinels running.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -20,6 +21,7 @@ from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.supervision import Supervision
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.supervise.nodes import AllocatedNodes
+from hpctrain.supervise.sentinel import HEARTBEAT_SECONDS, SentinelStep
 from hpctrain.supervise.sweep import MEMORY, PREFIX, memory_of, sweep
 from hpctrain.whole_file import why_not_written
 
@@ -90,5 +92,21 @@ def _clean_up(name: str, folder: Path, nodes: Sequence[str]) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
+def _guard(name: str, folder: Path) -> None:
+    sentinels = SentinelStep(name, folder)
+    nodes: list[str] = []
+    with open(0, "rb", buffering=0) as pipe:  # select would not see lines that wait in a buffer
+        while True:
+            if select.select([pipe], [], [], HEARTBEAT_SECONDS)[0]:
+                line = pipe.readline()
+                if not line:
+                    break
+                nodes = line.decode().split()
+            if nodes:
+                sentinels.keep_alive(nodes)
+    _clean_up(name, folder, nodes)
+    sentinels.end()
+
+
 if __name__ == "__main__":
-    _clean_up(sys.argv[1], Path(sys.argv[2]), ["", *sys.stdin][-1].split())
+    _guard(sys.argv[1], Path(sys.argv[2]))

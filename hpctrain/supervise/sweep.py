@@ -37,9 +37,8 @@ def memory_of(name: str, launch: int | None = None) -> Path:
 
 def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
     """For one launch, or for all and their snapshots. Returns whether all processes but `spared` have ended."""
-    mark = f"\0{LAUNCH}={name}/".encode() + (b"" if launch is None else b"%d\0" % launch)
     began, dying = time.monotonic(), set[int]()
-    while dying := {*filter(_is_alive, dying), *(marked := {*_marked(mark)} - {spared})}:
+    while dying := {*filter(_is_alive, dying), *(marked := {*_marked(name, launch)} - {spared})}:
         for pid in marked:
             with suppress(OSError):
                 is_cleaner = _CLEANERS.search(Path(f"/proc/{pid}/cmdline").read_bytes())
@@ -48,17 +47,28 @@ def sweep(name: str, launch: int | None = None, spared: int = 0) -> bool:
         if time.monotonic() - began > _SECONDS_TO_DIE:
             break
         time.sleep(0.01)
+    remove_memory(name, launch)
+    return not dying
+
+
+def has_processes(name: str) -> bool:
+    """Whether a launch of this supervisor still runs on this node."""
+    return bool(_marked(name, None))
+
+
+def remove_memory(name: str, launch: int | None = None) -> None:
+    """Remove the files of one launch from the memory of this node, or those of all and their snapshots."""
     with suppress(OSError):
         if memory_of(name).lstat().st_uid != os.geteuid():  # a stranger's links must not choose what is removed
-            return not dying
+            return
     for link in memory_of(name).glob(f"launch-{'*' if launch is None else launch}/mpich_*"):
         with suppress(OSError):
             (MEMORY / link.name).unlink()
     shutil.rmtree(memory_of(name, launch), ignore_errors=True)
-    return not dying
 
 
-def _marked(mark: bytes) -> list[int]:
+def _marked(name: str, launch: int | None) -> list[int]:
+    mark = f"\0{LAUNCH}={name}/".encode() + (b"" if launch is None else b"%d\0" % launch)
     found = []
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError):  # it has ended, or is another user's

@@ -23,7 +23,11 @@ loses() { [ $launch = 1 ] && opens $2 && touch lost-$1 && exit 0; }
 """
 MPIRUN = """echo "$2 $SLURM_JOB_NODELIST" >>starts; shift 2; for word; do [ "$word" = : ] && exit 9; done; exec "$@" """
 # As a step, it fails for all nodes if one is lost.
-SRUN = """nodes=${4#*=}; for node in ${nodes//,/ }; do [ -e lost-$node ] && exit 1; done; echo ${nodes//,/ }"""
+SRUN = """nodes=${4#*=}
+for node in ${nodes//,/ }; do
+    [ -e lost-$node ] && echo "Task launch failed on node $node: Communication connection failure" >&2 && exit 1
+done
+echo ${nodes//,/ }"""
 SCRIPT = ("--", "rain.py")
 
 
