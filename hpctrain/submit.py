@@ -16,6 +16,7 @@ from hpctrain.job.command_line import parse, refuse_credentials
 from hpctrain.job.settings import Job
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.follow import follow, screen_for
+from hpctrain.launch.slurm.gpu_needs import with_gpu_needs
 from hpctrain.launch.slurm.job_text import text_for_script
 from hpctrain.launch.slurm.resources import (
     SlurmResources,
@@ -57,6 +58,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given = _parser().parse_intermixed_args(own)
         site = site_of(given)
         batch = _with_job_text(_batch(given, site, user_script))
+        batch = with_gpu_needs(batch, site, asks_slurm=not given.dry_run)
+        batch = replace(batch, opens_log=not given.dry_run and queue.needs_log_folder())
         script = render(batch, site)
         say(script, end="")
         _warn(early_signal_warning(batch))

@@ -104,6 +104,24 @@ def why_not_now(script: str, options: Sequence[str] = ()) -> str:
     return ""
 
 
+def accepts(options: Sequence[str]) -> bool:
+    """Whether Slurm would take a job with these options, and has nodes for it."""
+    try:
+        _ask(["sbatch", "--test-only", *options], "#!/bin/sh\n")
+    except EnvironmentProblem:
+        return False
+    return True
+
+
+def needs_log_folder() -> bool:
+    """Whether this Slurm fails a job if the folder of its log is missing. Since 23.02 it creates the folder."""
+    try:
+        version = re.match(r"slurm\S* (\d+)\.", _ask(["sinfo", "--version"]))
+    except EnvironmentProblem:
+        return False
+    return version is not None and int(version[1]) < 23
+
+
 def num_nodes(partition: str, clusters: str = "") -> int:
     """Number of nodes of the largest of these partitions ("a,b"; "": all), including nodes that are down; 0: unknown.
 

@@ -31,6 +31,7 @@ class SlurmResources:
     ranks_per_node: int = 0
     cores_per_rank: int = 0
     gpus_per_node: int = 0
+    memory: str = ""  # of a node, in Slurm's format; "0" is all of it
     time: str = ""  # in Slurm's format
     warn_seconds: int = 0  # from the request to stop to the time limit; see `signal_seconds`
     array: str = ""
@@ -39,6 +40,7 @@ class SlurmResources:
     container: str = ""  # image for Apptainer
     python: str = "python"  # if it has a folder, this folder comes first in PATH
     log: str = ""  # its name with Slurm's %j, %A and %a
+    opens_log: bool = False  # the script does, instead of Slurm
     snapshot: bool = False  # run the code and the job file that lie in the job's own directory
     script: UserScript | None = None  # in place of a job file
     is_supervised: bool = True  # the next fields are for python -m hpctrain.supervise
@@ -48,6 +50,13 @@ class SlurmResources:
     restarts: int | None = None
     standby: bool = False
     access: Access = field(default_factory=Access)  # to the log and the snapshot
+
+    @property
+    def may_outlive_a_node(self) -> bool:
+        """Whether the job may go on after the loss of a node. A kept script may get more nodes than it names."""
+        if not self.is_supervised or self.restarts == 0:
+            return False
+        return self.min_ranks <= max(1, (self.nodes + self.spare_nodes - 1) * self.ranks_per_node)
 
     @property
     def limit_seconds(self) -> int:

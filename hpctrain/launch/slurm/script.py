@@ -69,6 +69,16 @@ _SAID_ELSEWHERE = {
     r"--output\b|-o": "scratch in the profile of the site",
     r"--chdir\b|-D": "the directory in which you submit",
 }
+CORE_OPTIONS = ("--cpus-per-task", "-c", "--cpus-per-gpu", "--tres-per-task")
+MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+# sbatch takes only one option of each group.
+_EXCLUSIVE = (
+    MEMORY_OPTIONS,
+    ("--cpus-per-task", "--cpus-per-gpu"),
+    ("-c", "--cpus-per-gpu"),
+    ("--core-spec", "--thread-spec"),
+    ("-S", "--thread-spec"),
+)
 _HINTS = {1: "nomultithread", 2: "multithread"}  # number of hardware threads per core
 
 
@@ -98,6 +108,7 @@ def render(batch: SlurmResources, site: Site) -> str:
     blocks = {
         "SPARES": [spares] if batch.spare_nodes else [],
         "DIRECTIVES": directives(batch, site),
+        "LOG": _paragraph(_open_log(batch, site)) if batch.opens_log else [],
         "ENVIRONMENT": _paragraph(environment(batch, site)),
         "ARGUMENTS": _paragraph([*_job_text(batch), *_arguments(batch)]),
         "SNAPSHOT": _snapshot(batch, site) if batch.snapshot else [],
@@ -148,8 +159,40 @@ def last_option(batch: SlurmResources, site: Site, *names: str) -> str:
     return values[-1] if values else ""
 
 
+def has_option(site: Site, *names: str) -> bool:
+    """Whether the site or the user gives sbatch an option of one of these names."""
+    return any(_split(option)[0] in names for option in site.options)
+
+
+def requests_gpus(batch: SlurmResources, site: Site) -> bool:
+    """Whether the job does, in any of Slurm's ways."""
+    return bool(batch.gpus_per_node or re.search(_ANY_GPUS, _given_options(site)))
+
+
+def _refuse_conflicts(batch: SlurmResources, site: Site) -> None:
+    """Raise InputError for options that sbatch forbids beside each other, or beside those of the script."""
+    for group in _EXCLUSIVE:
+        given = [name for name in group if has_option(site, name)]
+        if len(given) > 1:
+            raise InputError(f"sbatch forbids {' beside '.join(given)}: keep one, in --option or the site's options")
+    for name in ("--ntasks-per-gpu", "--ntasks-per-tres"):
+        if batch.ranks_per_node and has_option(site, name):
+            raise InputError(
+                f"sbatch forbids {name} beside the script's --ntasks-per-node={batch.ranks_per_node}: omit it, and use "
+                "--ranks-per-node, whose default is one rank for each of --gpus-per-node"
+            )
+    if batch.cores_per_rank and has_option(site, "--cpus-per-gpu"):
+        raise InputError(
+            f"sbatch forbids --cpus-per-gpu beside the script's --cpus-per-task ({batch.cores_per_rank} cores for each "
+            "rank): omit it, and use --cores-per-rank"
+        )
+
+
 def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The given options for sbatch."""
+    gres = ""
+    if batch.gpus_per_node and not has_option(site, "--gpus-per-node"):  # newer Slurms refuse the two together
+        gres = ":".join(["gpu", *filter(None, [site.gpu_type]), str(batch.gpus_per_node)])
     said = {
         "job-name": batch.name,
         "partition": site.partition,
@@ -158,22 +201,27 @@ def _options(batch: SlurmResources, site: Site) -> Iterator[str]:
         "ntasks-per-node": batch.ranks_per_node,
         "cpus-per-task": batch.cores_per_rank * (site.threads_per_core or 1),
         "hint": _HINTS.get(site.threads_per_core),
-        "gres": batch.gpus_per_node and ":".join(["gpu", *filter(None, [site.gpu_type]), str(batch.gpus_per_node)]),
+        "gres": gres,
+        "mem": batch.memory,
         "time": batch.time,
         "array": batch.array,
         "dependency": batch.dependency,
-        "output": batch.log and _output(batch.log),
+        "output": "/dev/null" if batch.opens_log else batch.log and _output(batch.log),
         "mail-user": batch.mail,
         "mail-type": batch.mail and "END,FAIL,REQUEUE",
     }
     yield from (f"--{name}={value}" for name, value in said.items() if value)
-    if batch.is_supervised:
-        yield "--no-kill"  # the job outlives the loss of a node
+    if batch.may_outlive_a_node:
+        yield "--no-kill"  # else Slurm requeues the job; see supervise/sentinel.py for the node of the script
+    _refuse_conflicts(batch, site)
     for option in site.options:
         for name, instead in _SAID_ELSEWHERE.items():
             if re.match(name, option):
                 raise InputError(f'"{option}": the run directory and the log depend on it, so set it with {instead}')
         yield option
+    other_gres = [value for name, _, value in map(_split, site.options) if name == "--gres"]
+    if gres and other_gres and "gpu" not in other_gres[-1]:
+        yield f"--gres={gres},{other_gres[-1]}"  # sbatch takes only the last
     # B: sends the signal only to this shell. Under mpirun the other processes include daemons, which a signal would
     # end.
     yield f"--signal=B:USR1@{batch.signal_seconds}"
@@ -207,6 +255,16 @@ def _output(log: str) -> str:
     if "\\" in log:
         raise InputError(f"Slurm cannot write a log to {path.parent}: choose a folder without a backslash in its name")
     return str(PurePath(str(path.parent).replace("%", "%%"), path.name))
+
+
+def _open_log(batch: SlurmResources, site: Site) -> Iterator[str]:
+    path = PurePath(batch.log)
+    folder, name = quoted(str(path.parent)), path.name
+    for pattern, variable in {"%j": "JOB_ID", "%A": "ARRAY_JOB_ID", "%a": "ARRAY_TASK_ID"}.items():
+        name = name.replace(pattern, f"${{SLURM_{variable}}}")
+    errors = "" if has_option(site, "--error", "-e") else " 2>&1"
+    yield "# This Slurm would fail the job if the folder of its log were purged while it waits."
+    yield f'mkdir -p -- {folder} && exec >>{folder}/"{name}"{errors} || exit 1'
 
 
 def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
@@ -306,7 +364,7 @@ def _container(batch: SlurmResources, site: Site) -> Iterator[str]:
     """The parts of the command that runs a program in the job's container, if it has one."""
     if batch.container:
         yield "apptainer exec"
-        yield from [_GPUS_OF_CONTAINER] if batch.gpus_per_node or re.search(_ANY_GPUS, _given_options(site)) else []
+        yield from [_GPUS_OF_CONTAINER] if requests_gpus(batch, site) else []
         yield '--bind "$PWD"'
         yield from [f"--bind {quoted(site.scratch)}"] if site.scratch else []
         yield quoted(batch.container)

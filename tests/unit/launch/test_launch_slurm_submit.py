@@ -223,3 +223,68 @@ def test_the_script_holds_the_job_file_or_says_why_not(slurm, capsys, comment, r
     shown, notes = capsys.readouterr()
     assert ("marker" in Path("script").read_text() + shown + notes) == (not reason)
     assert reason in notes
+
+
+def submitted(options: str, *names: str) -> list[str]:
+    """The directives that begin with these names."""
+    Path("loop.py").write_text("import hpctrain\n")
+    assert main([*options.split(), "--", "loop.py"]) == 0
+    lines = [line.removeprefix("#SBATCH ") for line in Path("script").read_text().splitlines()]
+    return [line for line in lines if line.startswith(names)]
+
+
+@pytest.mark.parametrize(
+    ("options", "outlives"),
+    [("", True), ("--min-ranks=2", False), ("--min-ranks=2 --spare-nodes=1", True), ("--restarts=0", False)],
+)
+def test_slurm_handles_the_lost_nodes_of_a_job_that_cannot_go_on(slurm, options, outlives):
+    assert bool(submitted(f"--nodes=2 {options}", "--no-kill")) == outlives
+
+
+@pytest.mark.parametrize(
+    ("options", "requests"),
+    [
+        ("", ""),
+        ("--gpus-per-node=4", "--cpus-per-task=4 --mem=128G"),
+        ("--gpus-per-node=4 --ranks-per-node=2", "--cpus-per-task=8 --mem=128G"),
+        ("--option=--gpus-per-task=1 --ranks-per-node=2", "--cpus-per-task=4 --mem=64G"),
+        ("--gpus-per-node=4 --option=--exclusive", "--mem=0"),
+        ("--gpus-per-node=4 --option=--cpus-per-gpu=2 --option=--mem-per-cpu=1G", "--cpus-per-gpu=2 --mem-per-cpu=1G"),
+    ],
+)
+def test_a_job_on_gpus_asks_for_cores_and_memory(slurm, options, requests):
+    assert submitted(options, "--cpus", "--mem") == requests.split()
+
+
+def test_a_request_that_the_site_forbids_is_left_out(slurm, capsys):
+    slurm(sbatch=f'[[ "$*" = *--mem=* ]] && exit 1; {SLURM["sbatch"]}')
+    assert submitted("--gpus-per-node=1", "--cpus", "--mem") == ["--cpus-per-task=4"]
+    assert "does not grant this job 32G of memory" in capsys.readouterr().err
+
+
+def test_gpus_are_requested_once_and_beside_other_resources(slurm):
+    assert submitted("--gpus-per-node=4 --option=--gpus-per-node=4", "--g") == ["--gpus-per-node=4"]
+    assert submitted("--gpus-per-node=4 --option=--gres=nvme:100", "--g")[-1] == "--gres=gpu:4,nvme:100"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--option=--ntasks-per-gpu=1", "--ntasks-per-gpu beside the script's --ntasks-per-node=4"),
+        ("--cores-per-rank=2 --option=--cpus-per-gpu=2", "--cpus-per-gpu beside the script's --cpus-per-task"),
+        ("--option=--mem=4G --option=--mem-per-gpu=1G", "--mem beside --mem-per-gpu"),
+    ],
+)
+def test_options_that_sbatch_forbids_together_are_refused(slurm, capsys, options, message):
+    Path("loop.py").touch()
+    assert main(["--dry-run", "--gpus-per-node=4", *options.split(), "--", "loop.py"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+
+
+@pytest.mark.parametrize(
+    ("version", "log"), [("slurm-wlm 22.05.8", "/dev/null"), ("slurm 23.02.0", "runs/loop/slurm-%j.log")]
+)
+def test_only_a_slurm_that_creates_its_folder_opens_the_log(slurm, version, log):
+    slurm(sinfo=f"echo {version}")
+    assert submitted("", "--output") == [f"--output={log}"]

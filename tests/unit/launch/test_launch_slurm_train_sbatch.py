@@ -245,3 +245,38 @@ def test_the_supervisor_gets_the_text_of_this_job_file_and_no_other(cluster: Clu
     assert cluster.run('printf %s "${HPCTRAIN_JOB_TEXT-None}" >seen', HPCTRAIN_JOB_TEXT="of another job") == 0
     assert (cluster.folder / "seen").read_text() == str(text)
     assert "deleted.toml" in cluster.called
+
+
+def slurm_says(cluster: Cluster, state: str) -> None:
+    cluster.program("scontrol", f'echo "$@" >>scontrol.log; echo "JobId=12 {state} Requeue=1"; touch did-$1')
+
+
+def test_at_its_time_limit_a_job_is_requeued_before_its_ranks_have_saved(cluster: Cluster) -> None:
+    slurm_says(cluster, "JobState=COMPLETING Reason=TimeLimit")
+    saves = "for _ in {1..500}; do kill $PPID; sleep 0.02; [ -e did-requeue ] && exit 75; done"
+    assert cluster.run(saves) == 75
+    assert cluster.requeued == ["12"]
+
+
+def test_a_cancelled_job_whose_ranks_end_before_the_script_is_told_is_not_requeued(cluster: Cluster) -> None:
+    slurm_says(cluster, "JobState=COMPLETING Reason=None")
+    assert cluster.run("exit 75") == 75
+    assert cluster.requeued == []
+
+
+@pytest.mark.parametrize(("state", "times"), [("JobState=COMPLETING Reason=TimeLimit", 2), ("JobState=RUNNING", 10)])
+def test_only_new_checkpoints_allow_further_requeues(cluster: Cluster, state: str, times: int) -> None:
+    slurm_says(cluster, state)
+    for start in range(times + 1):
+        cluster.run(f"mkdir -p run/checkpoints/.step-00000005.{start}.partial; exit 75", "run.dir=run")
+    cluster.run("exit 75", "run.dir=never-made", SLURM_RESTART_COUNT=str(times))
+    assert len(cluster.requeued) == times
+    cluster.run("mkdir -p run/run-2/checkpoints/step-00000005; exit 75", "run.dir=run", SLURM_RESTART_COUNT="50")
+    assert len(cluster.requeued) == times + 1
+
+
+def test_a_script_that_opens_its_log_creates_the_folder(cluster: Cluster) -> None:
+    cluster.render(SlurmResources(log="it's 100%j/slurm-%A_%a.log", opens_log=True))
+    for start in "ab":
+        assert cluster.run(f"echo {start} >&2", SLURM_ARRAY_JOB_ID="40", SLURM_ARRAY_TASK_ID="7") == 0
+    assert cluster.said("it's 100%j/slurm-40_7.log") == ["a", "b"]

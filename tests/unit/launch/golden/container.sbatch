@@ -16,9 +16,9 @@
 
 # Stop requests: USR1, before a time limit or from a user; TERM, when Slurm ends the job. Both may arrive before the
 # supervisor exists.
-asked='' ended_by_slurm='' asking='' pid=''
+asked='' ended_by_slurm='' asking='' pid='' code='' decided=''
 trap 'asked=1; ask_to_stop' USR1
-trap 'asked=1; ended_by_slurm=1; ask_to_stop' TERM
+trap 'asked=1; ended_by_slurm=1; ask_to_stop; [ -z "$pid" ] || requeue_if_due' TERM
 # The signal is repeated: the supervisor ignores it while it starts.
 ask_to_stop() {
     [ -z "$pid" ] || [ -n "$asking" ] && return
@@ -57,6 +57,30 @@ apostrophe="'\"'\"'"
 quote() { for word; do printf "'%s' " "${word//\'/$apostrophe}"; done; }
 supervisor=(python -m hpctrain.supervise --ranks "$ranks" --launcher "$(quote "${launcher[@]}")" --python python)
 
+# A cancelled job is over, and Slurm itself requeues a preempted one. At the time limit the job cannot wait for its
+# ranks to save: Slurm may kill this shell together with them.
+requeue_if_due() {
+    case $(scontrol show job --oneliner "$job") in
+    *' Reason=TimeLimit '*) requeue 2 'at its time limit' ;;
+    *' JobState=RUNNING '* | '') [ "$code" = 75 ] && [ -z "$ended_by_slurm" ] && requeue 10 'after a stop' ;;
+    esac
+}
+# requeue TIMES WHEN: at most so many times with the same checkpoints, or a faulty job would be charged forever.
+requeues=$run_dir/.requeues-$job
+requeue() {
+    [ -z "$decided" ] && decided=1 || return
+    local entry count=$((SLURM_RESTART_COUNT + 1))
+    entry="$2 $( (cd -- "$run_dir" && find -L . -maxdepth 6 -name 'step-*' -prune) 2>/dev/null | sort | cksum)"
+    (umask 077 && echo "$entry" >>"$requeues") 2>/dev/null && count=$(grep -cxF -- "$entry" "$requeues")
+    if [ "$count" -gt "$1" ]; then
+        echo "train.sbatch: giving up: the job was requeued $1 times $2, and has saved no new checkpoint" >&2
+    else
+        echo "train.sbatch: requeuing the job $2" >&2
+        scontrol requeue "$job" && return
+    fi
+    echo "train.sbatch: to continue in another job, use run.dir=$run_dir" >&2
+}
+
 (trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
 pid=$!
 [ -n "$asked" ] && ask_to_stop
@@ -66,8 +90,6 @@ wait $pid
 code=$?
 [ -n "$asking" ] && kill "$asking" 2>/dev/null
 
-# A job that Slurm ends must not requeue itself: a cancelled one is over, and Slurm itself requeues a preempted one.
-if [ $code -eq 75 ] && [ -z "$ended_by_slurm" ]; then
-    scontrol requeue "$job" || echo "train.sbatch: to continue in another job, use run.dir=$run_dir" >&2
-fi
+[ $code -eq 75 ] && requeue_if_due
+[ $code -eq 0 ] && [ -z "$decided" ] && rm -f -- "$requeues"
 exit $code
