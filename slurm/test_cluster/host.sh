@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # host.sh DIRECTORY off|on NODE: the power of one host of the Slurm that `up.sh DIRECTORY NODES` started. Off: all its
 # processes are gone at once, and nobody is told. On: its daemon starts, slurmd or the controller's.
+# Each node has its own /dev/shm, which is DIRECTORY/shm/NODE from outside.
 set -euo pipefail
 PATH="$PATH:/usr/sbin:/sbin"
 
@@ -15,6 +16,7 @@ fi
 case $power in
 off)
     while processes=$(ip netns pids "$namespace") && [ -n "$processes" ]; do
+        kill -STOP $processes 2>/dev/null || true # so that none reacts to the end of another
         kill -KILL $processes 2>/dev/null || true # it may have ended by itself
         sleep 0.05
     done
@@ -25,9 +27,10 @@ on)
     if [ "$name" = controller ]; then
         "${enter[@]}" slurmctld
     else
-        rm -rf "${dir:?}/spool/$name"
-        mkdir -p "$dir/spool/$name" "$dir/tmp/$name"
-        "${enter[@]}" unshare --uts sh -c 'hostname "$1" && exec slurmd -N "$1"' slurmd "$name"
+        rm -rf "${dir:?}/spool/$name" "$dir/shm/$name"
+        mkdir -p "$dir/spool/$name" "$dir/tmp/$name" "$dir/shm/$name"
+        "${enter[@]}" unshare --uts --mount sh -c 'hostname "$1" && mount --bind "$2" /dev/shm && exec slurmd -N "$1"' \
+            slurmd "$name" "$dir/shm/$name"
     fi
     ;;
 *)

@@ -12,7 +12,8 @@
 #
 # Debian's packages for it: slurmctld slurmd slurm-client munge libpmix-dev iproute2. (libpmix2 alone lacks libpmix.so,
 # the name by which Slurm looks for it.) All its files are in DIRECTORY, those of its own munged too. It listens on the
-# loopback interface alone, or on the bridge. It declares 8 CPUs a node, whatever the machine has.
+# loopback interface alone, or on the bridge.
+# It declares 8 CPUs, 48 GiB and 2 GPUs a node, whatever the machine has.
 # DIRECTORY must be new or empty, with a short name: the path of a socket has at most 107 characters.
 set -euo pipefail
 PATH="$PATH:/usr/sbin:/sbin"
@@ -76,8 +77,12 @@ sed -e "s|@DIR@|$dir|; s|@CONTROLLER@|$this($controller_address)|; s|@BIND@|$bin
     -e "s|@FIRST_JOB@|$((RANDOM * 1000 + 1))|" \
     -e "s|@CONTROLLER_PORT@|$controller_port|; s|@NODE_PORT@|$node_port|" "$here/slurm.conf.in" >"$dir/slurm.conf"
 while read -r node; do
-    echo "$node CPUs=8"
+    echo "$node CPUs=8 RealMemory=49152 Gres=gpu:2"
 done <<<"$nodes" >>"$dir/slurm.conf"
+# Slurm wants a device for each GPU, and without control groups any will do.
+ln -s /dev/null "$dir/gpu0"
+ln -s /dev/zero "$dir/gpu1"
+echo "Name=gpu File=$dir/gpu[0-1]" >"$dir/gres.conf"
 # This version does nothing until it is asked to. Left to choose, slurmd may want systemd or writable control groups.
 echo "CgroupPlugin=cgroup/v1" >"$dir/cgroup.conf"
 # Where the machine has a munged of its own PMIx would use it, and the PMIx in Open MPI's wheel cannot.

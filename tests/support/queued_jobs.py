@@ -1,11 +1,12 @@
-"""The throw-away Slurm as test_preemption.py sees it, and the jobs in its queue."""
+"""The throw-away Slurm as tests with several hosts see it, and the jobs in its queue."""
 
 from __future__ import annotations
 
 import json
 import re
 import subprocess
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -13,8 +14,14 @@ SECONDS = 60.0  # for an answer, on a very busy machine
 LINES = 20  # of a log, in a failure's message
 FINAL = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 FIRST = {"JobState": "PENDING", "Restarts": "0"}  # of an element that Slurm does not tell from its array yet
+# Hosts that are namespaces of one machine must not find out that they share its memory, and have the same cores.
+APART = (
+    "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp UCX_TLS=tcp,self",  # vader: shared memory, in Open MPI 4 and 5
+    "export PRTE_MCA_hwloc_default_binding_policy=none OMPI_MCA_hwloc_base_binding_policy=none",
+)
 
 Condition = Callable[[], bool]
+Story = Generator[Condition, None, None]
 
 
 @dataclass
@@ -145,6 +152,31 @@ class Job:
     def continued_after(self) -> list[int]:
         """The steps after which it went on, one for each start that found a checkpoint."""
         return [int(step) for step in re.findall(r"continues +after step (\d+)", self.log)]
+
+
+def tell(cluster: Cluster, stories: dict[Story, list[Job]], jobs: list[Job], seconds: float) -> None:
+    """All stories, side by side; then wait for the ends of all jobs. If a story fails, its jobs are given up."""
+    deadline = time.monotonic() + seconds
+    waits: dict[Story, Condition] = dict.fromkeys(stories, lambda: True)
+    while waits or not all(job.is_over for job in jobs):
+        cluster.look()
+        is_late = time.monotonic() > deadline
+        for story, has_come in list(waits.items()):
+            try:
+                if has_come():
+                    waits[story] = next(story)
+                elif is_late or all(job.is_over for job in stories[story]):
+                    raise AssertionError(f"it has not come past line {story.gi_frame.f_lineno}")
+            except StopIteration:
+                del waits[story]
+            except (AssertionError, OSError, subprocess.SubprocessError) as error:
+                del waits[story]
+                for job in stories[story]:
+                    job.give_up(f"{story.__name__}: {error}")
+        for job in jobs:
+            if is_late and not job.is_over:
+                job.give_up(f"it has not ended in {seconds} s\n{cluster.ask('sinfo', '--Node', '--long')}")
+        time.sleep(0.5)
 
 
 def _printable(log: Path) -> str:

@@ -4,7 +4,8 @@ BAD_MOMENTS names them, each with the start of the job for which it counts, 0 an
 "0:step-00000005 1:start 2:summary.json". At "start" nothing is imported yet; any other word is the name of a file or
 folder that is written, and about to be renamed to that. Who waits says so by a file beside the run directory, and goes
 on when it has caught a signal, or when the file is called `.was-at-` instead of `.at-`: each moment is waited for once,
-also by a rank that starts so late that another has waited and gone.
+also by a rank that starts so late that another has waited and gone. With BAD_MOMENTS_DEAF a signal does not end the
+wait, as in a save that takes too long.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ def wait_at(moment: str) -> None:
         said.unlink()
         return
     caught, written = os.pipe2(os.O_NONBLOCK)
-    signal.set_wakeup_fd(written)
+    if not os.environ.get("BAD_MOMENTS_DEAF"):
+        signal.set_wakeup_fd(written)
     while said.exists() and not select.select([caught], [], [], 0.1)[0]:
         pass
     signal.set_wakeup_fd(-1)

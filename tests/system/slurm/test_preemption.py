@@ -11,12 +11,12 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.queued_jobs import Cluster, Condition, Job
+from support.queued_jobs import APART, Cluster, Job, Story, tell
 
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.script import render
@@ -40,17 +40,10 @@ SETTINGS = (
 STEP_10 = "0:step-00000010"  # a checkpoint of the first start, written and not yet in its place
 # Open MPI 5.0.11 can crash in MPI_Init, when a message comes before a rank is ready for it.
 CRASHED_IN_INIT = "mca_pml_ob1_recv_frag_callback_match"
-# Hosts that are namespaces of one machine must not find out that they share its memory, and have the same cores.
-APART = (
-    "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,vader,tcp UCX_TLS=tcp,self",  # vader: shared memory, in Open MPI 4 and 5
-    "export PRTE_MCA_hwloc_default_binding_policy=none OMPI_MCA_hwloc_base_binding_policy=none",
-)
 
 # Some lose their hosts, so that each kind of job has hosts of its own.
 HOSTS = {f"node{number}" for number in range(1, 9)}
 USUAL, SPARE, ALONE, TAKEN = {"node1", "node2"}, {"node3", "node4", "node6"}, {"node5", "node6"}, {"node7", "node8"}
-
-Story = Generator[Condition, None, None]
 
 
 def is_stopped_three_times(job: Job) -> Story:
@@ -105,31 +98,6 @@ def are_preempted(jobs: list[Job]) -> Story:
     yield from gather(jobs)
     others = f"--exclude={','.join(sorted(HOSTS - TAKEN))}"
     jobs[0].cluster.ask("sbatch", "--partition=high", "--nodes=2", "--exclusive", others, "--wrap", "sleep 1")
-
-
-def tell(cluster: Cluster, stories: dict[Story, list[Job]], jobs: list[Job]) -> None:
-    """All stories, side by side; then wait for the ends of all jobs. If a story fails, its jobs are given up."""
-    deadline = time.monotonic() + SECONDS
-    waits: dict[Story, Condition] = dict.fromkeys(stories, lambda: True)
-    while waits or not all(job.is_over for job in jobs):
-        cluster.look()
-        is_late = time.monotonic() > deadline
-        for story, has_come in list(waits.items()):
-            try:
-                if has_come():
-                    waits[story] = next(story)
-                elif is_late or all(job.is_over for job in stories[story]):
-                    raise AssertionError(f"it has not come past line {story.gi_frame.f_lineno}")
-            except StopIteration:
-                del waits[story]
-            except (AssertionError, OSError, subprocess.SubprocessError) as error:
-                del waits[story]
-                for job in stories[story]:
-                    job.give_up(f"{story.__name__}: {error}")
-        for job in jobs:
-            if is_late and not job.is_over:
-                job.give_up(f"it has not ended in {SECONDS} s\n{cluster.ask('sinfo', '--Node', '--long')}")
-        time.sleep(0.5)
 
 
 @pytest.fixture(scope="module")
@@ -190,7 +158,7 @@ def jobs(
         stories[one_element_is_stopped(elements)] = elements
         stories[lose_hosts(lost, alone)] = [*lost, alone]
         stories[are_preempted(preempted)] = preempted
-        tell(cluster, stories, list(found.values()))
+        tell(cluster, stories, list(found.values()), SECONDS)
         yield found
 
 

@@ -106,3 +106,21 @@ def test_a_preempted_job_queues_up_again_and_ends_as_if_nothing_had_been(
 
     assert submit("--follow", "run.dir=whole", *TRAINING).finish(SECONDS).returncode == 0
     assert summary(tmp_path / "whole")["weights_sha256"] == summary(run_dir)["weights_sha256"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "granted", "note"),
+    [
+        ("--gpus-per-node=1 --ranks-per-node=1", "4 32768 0", "asks for 32G"),
+        ("--gpus-per-node=2", "4 default 0,1", "does not grant this job 64G"),
+        ("--gpus-per-node=2 --option=--cpus-per-gpu=3 --option=--mem=5G", "default 5120 0,1", ""),
+    ],
+)
+def test_a_job_on_gpus_gets_cores_and_memory(submit, tmp_path, options, granted, note):
+    variables = "${SLURM_CPUS_PER_TASK-default} ${SLURM_MEM_PER_NODE-default} $SLURM_JOB_GPUS"
+    (tmp_path / "site.toml").write_text(f'setup = ["echo {variables} >granted"]\n')
+    done = submit("--follow", "--site=site.toml", *options.split(), *TRAINING, "training.max_steps=2").finish(SECONDS)
+    assert done.returncode == 0
+    assert (tmp_path / "granted").read_text().strip() == granted
+    assert note in done.stderr
