@@ -15,6 +15,7 @@ from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preemp
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
+from hpctrain.launch.slurm.gpu_needs import with_gpu_needs
 from hpctrain.launch.slurm.resources import this_python
 from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.trust import check_writers
@@ -63,6 +64,7 @@ def submit_new(new: NewStudy) -> int:
     _check_script(new.asked, has_this_python=not (new.slurm.site.modules or new.slurm.site.setup))
     job = max(variants, key=lambda job: job.run.threads)  # the variant whose ranks need the most cores
     base = base_batch(new.slurm, job, max(new.asked.ranks), new.asked.ranks_per_node, this_python())
+    base = with_gpu_needs(base, new.slurm.site, asks_slurm=not new.dry_run)
     asked = replace(new.asked, ranks_per_node=base.ranks_per_node)
     each_run = (f"run.threads={job.run.threads or base.cores_per_rank}",)  # the same in all worlds
     as_asked = make_plan(asked, launcher_of(base, new.slurm.site), Path(base.python).name, each_run)

@@ -174,6 +174,11 @@ def test_slurm_scripts_are_shown(capsys: pytest.CaptureFixture) -> None:
     assert not Path("runs").exists()
 
 
+def test_a_study_on_gpus_asks_for_memory(capsys: pytest.CaptureFixture) -> None:
+    assert main(["--ranks", "2,8", "--submit", "--gpus-per-node", "2", "--dry-run"]) == 0
+    assert capsys.readouterr().out.count("#SBATCH --mem=64G") == 2
+
+
 def test_a_submitted_study_is_kept(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture) -> None:
     chains = []
     monkeypatch.setattr(commands, "submit", lambda jobs, out, say: chains.append(jobs))
