@@ -139,7 +139,8 @@ def test_a_large_run_prunes_at_its_next_start(group, folder, monkeypatch, is_lar
         if group.rank == 0:
             file = folder / "checkpoints" / "step-00000007" / "model.safetensors"
             file.write_bytes(bytes(file.stat().st_size))
-        assert kept_after_a_stop(8) == [4, 7, 8]  # the damaged one has not displaced the one that was loaded
+        assert kept_after_a_stop(8) == [4, 8]  # the damaged one has not displaced the one that was loaded
+        assert (folder / "set-aside/1/checkpoints/step-00000007").is_dir()
     assert_as_plain(script(folder, "checkpoint.keep=1"))
     assert len([*folder.glob("checkpoints/step-*")]) == 1
 

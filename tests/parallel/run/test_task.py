@@ -387,7 +387,7 @@ def test_weights_in_float64_are_allocated_after_the_division(folder, axis):
 def test_fit_tells_how_a_script_is_continued(folder):
     result = hpctrain.fit(Words(), *QUIET, "training.max_steps=1", f"run.dir={folder}")
     advice = json.loads(RunDir(result.dir).begin.read_text())["how_to_continue"]
-    assert advice == f"the same command, with HPCTRAIN_SETTINGS='run.dir={folder} run.resume=auto'"
+    assert advice == "the same command, with HPCTRAIN_SETTINGS=run.resume=auto"
 
 
 @pytest.mark.mpi(min_size=2)

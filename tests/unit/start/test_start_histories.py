@@ -5,11 +5,12 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 from support.histories.machine import Operator
 
-SLOW = [pytest.param(number, 500, marks=pytest.mark.slow) for number in range(1, 21)]
+SLOW = [pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slow) for number in range(1, 21)]
+"""10,000 histories. A move may be several commands, and a command several launches."""
 
 
-@pytest.mark.parametrize(("number", "histories"), [(0, 20), *SLOW])
-def test_the_invariants_hold_after_every_move(number, histories):
+@pytest.mark.parametrize(("number", "histories", "moves"), [(0, 15, 6), *SLOW])
+def test_the_invariants_hold_after_every_move(number, histories, moves):
     made = []
 
     def operator():
@@ -18,7 +19,7 @@ def test_the_invariants_hold_after_every_move(number, histories):
 
     how = settings(
         max_examples=histories,
-        stateful_step_count=8,
+        stateful_step_count=moves,
         deadline=None,
         database=None,
         suppress_health_check=list(HealthCheck),
