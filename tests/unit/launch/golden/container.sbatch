@@ -78,7 +78,7 @@ requeue() {
         echo "train.sbatch: requeuing the job $2" >&2
         scontrol requeue "$job" && return
     fi
-    echo "train.sbatch: to continue in another job, use run.dir=$run_dir" >&2
+    echo "train.sbatch: to continue, submit the same job with run.dir=$job_dir" >&2
 }
 
 (trap '' USR1 && exec "${supervisor[@]}" "$@" run.dir="$run_dir") &
