@@ -25,6 +25,7 @@ from hpctrain.errors import CheckpointError, NonFiniteLossError
 from hpctrain.launch.supervision import Supervision
 from hpctrain.run import checkpoint_saver
 from hpctrain.run import run as run_module
+from hpctrain.run.rescue import rescue
 from hpctrain.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
@@ -375,6 +376,20 @@ def test_a_run_from_another_has_a_checkpoint_before_its_first_snapshot(launch, g
     count(folder / "other", steps=2)
     count_until_killed(launch, group, folder, 1, f"run.resume={folder}/other/run/checkpoints/step-00000002")
     assert saved_steps(folder) == [3]
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("setting", ["parallel.shard=none", *slow("parallel.shard=optimizer", "parallel.pipeline=0")])
+def test_the_snapshots_of_several_nodes_become_one_checkpoint(launch, apart, folder, setting):
+    settings = ["model.engine=numpy", "model.hidden=[8,8,8]", setting] + ["parallel.data=1"] * ("pipeline" in setting)
+    expected = job(launch(apart), folder / "whole", *settings).summary["weights_sha256"]
+    with pytest.raises(KilledError):
+        job(placed := launch(apart, 3), folder / "run", SNAPSHOTS, *settings)
+    files = run_module.supervision()
+    rescue(placed, files.runs[-1], files.snapshots(folder / "run"))
+    assert saved_steps(folder) == [3]
+    resumed = job(launch(apart), folder / "run", "checkpoint.snapshot_seconds=0")
+    assert (resumed.info.first_step, resumed.summary["weights_sha256"]) == (3, expected)
 
 
 def test_snapshots_are_skipped_without_room(launch, group, folder, monkeypatch, notes):

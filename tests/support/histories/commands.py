@@ -128,6 +128,7 @@ class Commands:
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
         patch.setattr("hpctrain.run.run.environment_facts", lambda *_: {"nodes": []})
         patch.setattr("hpctrain.run.tracked.global_generators", dict)  # unused, and slow to encode
+        patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
         patch.setattr(os, "fsync", lambda _: None)
         patch.setattr(StopRequest, "__enter__", lambda request: request)

@@ -16,8 +16,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from safetensors.numpy import load_file
 
 from support.histories.commands import AT_FIRST, INPUTS, JOB, KEEP, KILLED, MOST_STEPS, TARGETS, Commands, write_files
@@ -309,6 +310,9 @@ class Operator(RuleBasedStateMachine):
                 lost = [path for path in lost if times[path] < limit]
         for path in lost:
             path.unlink()
+        for folder in {path.parent for path in lost} if more == 1 else ():  # only some purges remove empty folders
+            if folder.name.startswith("step-") and not files_below(folder):
+                folder.rmdir()
         for other in lines:
             other.is_finished &= (other.dir / "summary.json").exists()
             if not (other.dir / "job.json").exists():
@@ -347,3 +351,24 @@ class Operator(RuleBasedStateMachine):
         if 0 < step < len(line.rates):
             line.rates, line.is_finished = line.rates[:step], False
             line.backed_up = line.best_in_backup = 0
+
+
+def check_histories(machine, number, histories, moves):
+    """With this `number` as the seed. Returns how many were tried."""
+    made = []
+
+    def create():
+        made.append(1)
+        return machine()
+
+    how = settings(
+        max_examples=histories,
+        stateful_step_count=moves,
+        deadline=None,
+        database=None,
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+        phases=[Phase.generate],  # the thread of the backup makes a failure hard to shrink
+    )
+    run_state_machine_as_test(seed(number)(create), settings=how)
+    return len(made)

@@ -351,6 +351,14 @@ def test_format_1_is_restored_and_a_newer_one_refused(run: RunDir, monkeypatch: 
     assert "has format 1, but this version of hpctrain reads 0" in capsys.readouterr().err
 
 
+def test_format_2_is_restored_with_the_id_of_its_run(run: RunDir) -> None:
+    place = Path(__file__).with_name("format_2")
+    folder = str(next(place.glob("*/*")).relative_to(place))
+    assert main(["restore", str(place), str(run.path), "--run", folder]) == 0
+    assert reader.newest(run.storage, Solo())[0].read("model/w").tolist() == [7, 7]
+    assert json.loads(run.identity.read_text())["id"] == "5d41402abc4b2a76"
+
+
 def test_restore_leaves_running_jobs_and_other_runs_alone(
     run: RunDir, place: str, monkeypatch: Patch, capsys: Any
 ) -> None:

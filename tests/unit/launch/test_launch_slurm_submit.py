@@ -52,6 +52,19 @@ def test_a_dry_run_shows_the_script_and_does_nothing(slurm: object, capsys: pyte
     assert not Path("runs").exists()
 
 
+@pytest.mark.parametrize(("words", "element"), [([], ""), (["--array", "2-3"], "2"), (["--", "digits_cnn.py"], "")])
+def test_auto_resumes_the_newest_run_unless_its_job_goes_on(slurm, words, element) -> None:
+    Path("digits_cnn.py").touch()
+    run = Path("runs/digits_cnn/slurm-9", element)
+    (run / "checkpoints/step-00000002").mkdir(parents=True)
+    (run / "checkpoints/step-00000002/manifest.json").touch()
+    (run / ".lock").write_text('{"slurm_job": "9"}')
+    for state in ("CANCELLED", "PENDING"):
+        slurm(scontrol=f'echo "JobId=9 JobState={state} Reason=None NodeList=n1 ExitCode=0:0"')
+        assert main(["run.resume=auto", *words]) == 0
+        assert ("run.dir=runs/digits_cnn/slurm-9 " in Path("script").read_text()) == (state == "CANCELLED")
+
+
 def test_the_key_file_of_a_script_is_checked(slurm: object, capsys: pytest.CaptureFixture) -> None:
     Path("loop.py").write_text("")
     assert main(["checkpoint.key_file=absent", "--", "loop.py"]) == 2

@@ -15,6 +15,7 @@ import hpctrain
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import SettingsError
+from hpctrain.launch.supervision import supervision
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -214,6 +215,14 @@ def test_a_supervisor_that_gives_up_saves_the_snapshot(commands):
     done = commands.run(["checkpoint.snapshot_seconds=1e-9"], [], is_supervised=True)
     assert (done.code, steps_in("r")) == (1, [3])
     assert counting(dir="r", add=lambda _: 10) == 33
+
+
+@pytest.mark.parametrize("settings", [[], ["comm.stall_action=report"]])
+def test_a_script_can_tell_the_supervisor_to_outwait_stalls(commands, settings):
+    told = []
+    commands.script = lambda: counting(*settings) and told.extend(supervision().read_runs())
+    commands.run([], [], is_supervised=True)
+    assert [run.outwaits_stalls for run in told] == [bool(settings)]
 
 
 def test_format_1_of_the_identity_is_read_and_a_newer_one_refused():

@@ -1,9 +1,11 @@
 """No history of an operator's commands loses, swaps or overwrites a run: see support/histories."""
 
+import os
+import subprocess
+import sys
+
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis.stateful import run_state_machine_as_test
-from support.histories.machine import Operator
+from support.histories.machine import Operator, check_histories
 
 SLOW = [pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slow) for number in range(1, 21)]
 """10,000 histories. A move may be several commands, and a command several launches."""
@@ -11,19 +13,23 @@ SLOW = [pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slo
 
 @pytest.mark.parametrize(("number", "histories", "moves"), [(0, 15, 6), *SLOW])
 def test_the_invariants_hold_after_every_move(number, histories, moves):
-    made = []
+    assert check_histories(Operator, number, histories, moves) >= histories
 
-    def operator():
-        made.append(1)
-        return Operator()
 
-    how = settings(
-        max_examples=histories,
-        stateful_step_count=moves,
-        deadline=None,
-        database=None,
-        suppress_health_check=list(HealthCheck),
-        phases=[Phase.generate],  # the thread of the backup makes a failure hard to shrink
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("message", "moves"),
+    [
+        ("2: .* is deleted", ["branch_or_roll_back"]),
+        ("5: the steps of another run", ["restart_or_extend"]),
+        ("3: it begins at step 0 unasked", ["unmount_or_mount", "purge"]),
+    ],
+)
+def test_it_finds_the_faults_of_release_161c021c(repository, tmp_path, message, moves):
+    archive = subprocess.run(
+        ["git", "archive", "161c021c", "hpctrain"], cwd=repository, capture_output=True, check=True
     )
-    run_state_machine_as_test(seed(number)(operator), settings=how)
-    assert len(made) >= histories
+    subprocess.run(["tar", "x"], input=archive.stdout, cwd=tmp_path, check=True)
+    command = [sys.executable, "-m", "support.histories", message, *moves]
+    environment = {**os.environ, "PYTHONPATH": f"{tmp_path}:{repository}/tests"}
+    assert subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode == 0

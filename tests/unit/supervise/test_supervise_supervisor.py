@@ -140,6 +140,12 @@ def test_after_the_loss_of_a_node(supervise, rank, words, code, starts):
     assert supervise(f"{rank}; says completed", *words) == (code, starts)
 
 
+def test_ranks_get_the_job_file_as_it_was_submitted(supervise, monkeypatch, tmp_path):
+    monkeypatch.setenv("HPCTRAIN_JOB_TEXT", "optimizer.lr = 0.25")
+    assert supervise("cp $HPCTRAIN_SUPERVISOR/orders.json .; says completed", "deleted.toml")[0] == 0
+    assert '"job_text": "optimizer.lr = 0.25"' in (tmp_path / "orders.json").read_text()
+
+
 def test_a_script_gets_its_arguments_as_text_and_settings_in_a_variable(supervise, tmp_path):
     arguments = ["--lr", "", ":", "run.dir=x", 'a\'b "c" $(touch no) & \\', "x\ny"]
     settings = ["run.resume=/old/checkpoint", "run.dir=it's [$HOME]"]
