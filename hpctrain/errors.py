@@ -79,6 +79,10 @@ class CheckpointError(HpctrainError):
     """A checkpoint cannot be written or read."""
 
 
+class CheckpointMismatchError(CheckpointError, InputError):
+    """A checkpoint is intact, but of another model, optimizer or strategy than the settings ask for."""
+
+
 class DivergenceError(HpctrainError):
     """Ranks have different weights or optimizer state, although these must be the same."""
 

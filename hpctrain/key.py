@@ -64,8 +64,11 @@ def _rotate(path: Path, old_file: str, new: KeySource, backup: str) -> None:
         return
     with hold(run_dir.path, "stop it before you rotate its key"):
         recorded_backup = _rotate_run(run_dir, old_file, new)
-        if backup := backup or recorded_backup:
-            replace_wrapped_key(backup, run_dir)
+        if place := backup or recorded_backup:
+            replace_wrapped_key(place, run_dir)
+    for further in run_dir.further_runs():
+        if (further.checkpoints / WRAPPED_KEY).exists():
+            _rotate(further.path, old_file, new, backup)
 
 
 def _rotate_run(run_dir: RunDir, old_file: str, new: KeySource) -> str:

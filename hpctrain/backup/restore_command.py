@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.access import Access
 from hpctrain.backup.find import FoundBackup, backup_in, find_backup, searching
-from hpctrain.backup.identity import all_folders, leave_folder
+from hpctrain.backup.identity import BackupIdentity, all_folders, leave_folder
 from hpctrain.backup.restore import restore
 from hpctrain.backup.store import BackupStore
+from hpctrain.backup.upload import Uploader
 from hpctrain.checkpoint import manifest
-from hpctrain.errors import InputError
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.record import read_record
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
@@ -37,6 +39,7 @@ def restore_run(place: str, path: Path, folder: str, step: int | None) -> None:
             say(note)
         if step is not None and (step < steps[0] or later_checkpoints(run_dir, step)):
             _roll_back(run_dir, step)
+            _register(BackupStore(place.removeprefix("file://"), access=access), run_dir)
         complete = [name for name in run_dir.storage.names() if manifest.is_complete(run_dir.storage, name)]
     say(f"the run in {path} goes on after step {manifest.step_of(max(complete))}")
 
@@ -61,3 +64,10 @@ def _roll_back(run_dir: RunDir, step: int) -> None:
     if earlier:
         identity = identity.changed(statement=earlier.statement, command=earlier.command, began=earlier.began)
     identity.at(run_dir).changed(saved_step=step).write(run_dir)
+
+
+def _register(store: BackupStore, run_dir: RunDir) -> None:
+    """So that the roll-back outlasts a loss of the directory. A store that is only readable still restores."""
+    if identity := BackupIdentity.read(run_dir):
+        with suppress(OSError, HpctrainError):
+            Uploader(store, run_dir, identity, 1, say).register()

@@ -20,7 +20,7 @@ import numpy as np
 from hpctrain.arrays.library import library_of, namespace_of, on_host
 from hpctrain.arrays.portable import copy_of, zeros
 from hpctrain.compress.compressor import Collectives, Compressor, Numbers, Payload, Steps
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointMismatchError
 
 _ADVICE = "To continue without the errors of earlier steps, use parallel.error_feedback=reset"
 
@@ -90,14 +90,14 @@ class ErrorFeedback:
         """
         own = self.state()
         if state.keys() != own.keys():
-            raise CheckpointError(
+            raise CheckpointMismatchError(
                 f"the state does not fit the compression {type(self.compressor).__name__}: "
                 f"missing {sorted(own.keys() - state.keys())}, unknown {sorted(state.keys() - own.keys())}. {_ADVICE}"
             )
         for name, array in own.items():
             found = state[name]
             if (found.shape, found.dtype) != (array.shape, array.dtype):
-                raise CheckpointError(
+                raise CheckpointMismatchError(
                     f"the compression's state {name} is {found.dtype} {found.shape}, "
                     f"but must be {array.dtype} {array.shape}: were buckets or parameters changed? {_ADVICE}"
                 )

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Protocol, Self
 import numpy as np
 
 from hpctrain.arrays.library import library_of
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointMismatchError
 
 Array = Any
 """A numpy.ndarray or cupy.ndarray. Gradients and state have the dtype of the parameter that they belong to."""
@@ -153,14 +153,14 @@ class Optimizer(ABC):
         """
         expected = {"step", *self._state}
         if state.keys() != expected:
-            raise CheckpointError(
+            raise CheckpointMismatchError(
                 f"the state does not fit the optimizer {type(self).__name__}: "
                 f"missing {sorted(expected - state.keys())}, unknown {sorted(state.keys() - expected)}"
             )
         for key, array in self._state.items():
             found = state[key]
             if (found.shape, found.dtype) != (array.shape, array.dtype):
-                raise CheckpointError(
+                raise CheckpointMismatchError(
                     f"the optimizer's state {key} is {found.dtype} {found.shape}, "
                     f"but must be {array.dtype} {array.shape}"
                 )

@@ -24,7 +24,7 @@ from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.group import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.rank_ranges import ranges, ranks_in
-from hpctrain.errors import CheckpointError, CommunicationError
+from hpctrain.errors import CheckpointMismatchError, CommunicationError
 from hpctrain.layout.parts import Parts, held_shape, num_holders, places
 from hpctrain.layout.shards import Shard, Slices, boxes_in_order, whole
 
@@ -153,7 +153,7 @@ def check_model(source: StateSource, expected: Mapping[str, tuple[tuple[int, ...
         if name in expected and (its.shape != expected[name][0] or its.dtype not in expected[name][1])
     ]
     if problems:
-        raise CheckpointError("the checkpoint belongs to another model: " + "; ".join(problems[:5]))
+        raise CheckpointMismatchError("the checkpoint belongs to another model: " + "; ".join(problems[:5]))
 
 
 def parameters_in(name: str) -> tuple[str, ...]:
@@ -305,7 +305,7 @@ def load_arrays(own: StateArrays, found: StateArrays, what: str, settings: str) 
     if shapes != wanted:
         name = min(name for name in {*shapes, *wanted} if shapes.get(name) != wanted.get(name))
         there, here = (f"{its[name][0]} {its[name][1]}" if name in its else "nothing" for its in (shapes, wanted))
-        raise CheckpointError(
+        raise CheckpointMismatchError(
             f"the state of {what} does not match: {name} is {there} in the checkpoint, but {here} in this job; "
             f"use the same {settings}"
         )

@@ -21,6 +21,7 @@
       logs/rank-0000.flight   the last calls of a rank; on a cluster node-0000.flight, those of a node's ranks
       logs/stalls.txt         reports of stalls
       checkpoints/step-00000100/
+      run-2/            the second run of a script that has got this directory from its launcher
       set-aside/1/      what a roll-back has left behind; see `set_aside.py`
       .supervised       while a supervisor would start the run again
       .lock             held by the job that writes here: see `launch/directory_lock.py`
@@ -122,6 +123,10 @@ class RunDir:
     def set_aside(self) -> Path:
         """See `set_aside.py`."""
         return self.path / "set-aside"
+
+    def further_runs(self) -> list[RunDir]:
+        """Those of a script whose first run is this one."""
+        return [RunDir(path) for path in sorted(self.path.glob("run-[0-9]*/"))]
 
     def set_aside_runs(self) -> list[RunDir]:
         """The run directories in that folder, from the oldest."""

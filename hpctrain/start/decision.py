@@ -159,7 +159,8 @@ def _resume(request: StartRequest, run: RunEvidence) -> Start:
     if run.witness:
         raise lost_run_error(request, run)
     if not run.has_begun or bool(run.recorded("origin", "script")) != request.is_own_loop:
-        return start(StartKind.NEW, "the directory holds no run yet")
+        searched = f", and {run.backup_place} has no backup of one" if run.backup_place else ""
+        return start(StartKind.NEW, f"the directory holds no run{searched}")
     if run.identity and run.identity.parent:
         origin = Path(run.identity.parent.checkpoint)
         return start(StartKind.RESUME, f"the run has no checkpoint yet, and began with {origin}", origin)

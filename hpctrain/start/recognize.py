@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from hpctrain.errors import SettingsError
+from hpctrain.job.settings import Run
 from hpctrain.run_dir.identity import Statement
 from hpctrain.start.evidence import RunEvidence
 from hpctrain.start.request import DATA
@@ -21,30 +22,38 @@ _ADVICE = "give each run its own name or directory, the same at every start"
 
 
 def recognize(
-    stated: Statement, name: str, runs: Sequence[RunEvidence], opened: Collection[Path]
+    stated: Statement, settings: Run, runs: Sequence[RunEvidence], opened: Collection[Path]
 ) -> RunEvidence | None:
     """None if no run, or more than one, may be meant.
 
-    `name`: with the launcher's settings. `opened`: the paths of the runs that this process has used.
+    `settings`: with those of the launcher. `opened`: the paths of the runs that this process has used.
     """
     for run in runs:
         if stated.dir and run.statement.dir == stated.dir:
             return run
-    candidates = [run for run in runs if _is_twin(stated, run.statement)] or _altered(stated, runs)
-    if candidates:
-        return candidates[0] if len(candidates) == 1 and candidates[0].path not in opened else None
+    twins = [run for run in runs if _is_twin(stated, run.statement)]
+    # A record without the setting is of a release that always went by the order.
+    if settings.match_by_order or any(
+        run.record and run.recorded("run", "match_by_order") is not False for run in twins
+    ):
+        twins = [run for run in twins if run.path not in opened][:1] or twins
+    candidates = twins or _altered(stated, runs)
+    if len(candidates) == 1 and candidates[0].path not in opened:
+        return candidates[0]
     # Jobs, and runs without an id, have recorded only their name.
     for run in runs:
         is_only_one = len(runs) == 1 and (run.identity is not None or run.status != "completed")
-        has_name = run.recorded("run", "name") in (name, None)
+        has_name = run.recorded("run", "name") in (settings.name, None)
         if not run.statement.program and (has_name or is_only_one) and run.path not in opened:
             return run
     return None
 
 
-def notes_on_new_run(stated: Statement, runs: Sequence[RunEvidence], opened: Collection[Path]) -> list[str]:
+def notes_on_new_run(
+    stated: Statement, settings: Run, runs: Sequence[RunEvidence], opened: Collection[Path]
+) -> list[str]:
     """For a run that `recognize` has not found. Raises SettingsError if that keeps happening."""
-    twins = [run for run in runs if _is_twin(stated, run.statement)]
+    twins = [run for run in runs if _is_twin(stated, run.statement) and not settings.match_by_order]
     unfinished = [run for run in runs if run.has_saved and run.status != "completed" and run.path not in opened]
     stopped = [run for run in unfinished if run.status == "preempted"]
     if len(stopped) >= _MOST_ABANDONED and (twins or len(unfinished) == len(runs)):
@@ -53,7 +62,10 @@ def notes_on_new_run(stated: Statement, runs: Sequence[RunEvidence], opened: Col
             f"{stopped[-1].path}: {_ADVICE}, and use another run.dir"
         )
     if twins:
-        return [f"nothing tells this run from that in {twins[0].path}, so neither can be resumed: {_ADVICE}"]
+        return [
+            f"nothing tells this run from that in {twins[0].path}, so neither can be resumed: {_ADVICE}; or, if the "
+            "script never skips a run, set run.match_by_order=true"
+        ]
     if unfinished:
         return [f"this is not the unfinished run in {unfinished[-1].path}: its name, directory or arguments differ"]
     return []

@@ -20,7 +20,7 @@ from pathlib import Path
 from hpctrain.backup.find import searching
 from hpctrain.backup.identity import directories_in
 from hpctrain.backup.store import BackupStore
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.formatting import listed
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import LATEST, RUNS, STAMP, RunDir
@@ -43,7 +43,7 @@ class RunSearch:
     def __init__(self, request: StartRequest, *, asks_backup: bool = True) -> None:
         self._request = request
         self._asks_backup = asks_backup and (request.run.resume != "no" or request.is_restart)
-        self._siblings = set(request.opened)  # directories of the script's runs
+        self._siblings: list[RunEvidence] = []  # the script's runs below the launcher's directory
         self.notes: list[str] = []
 
     def start(self) -> Start:
@@ -52,10 +52,22 @@ class RunSearch:
         if request.checkpoint is None:
             return decide(request, run, None)
         source = read_source(request.checkpoint, run.path if run else None)
-        if request.has_outer_resume and not source.is_own and source.run and source.run.path in self._siblings:
-            # All runs of a script get the outer settings, but this checkpoint is meant for one of them.
+        if request.has_outer_resume and not source.is_own and source.run and self._is_other_run(source.run):
+            self.notes.append(f"run.resume is not used here: it names another run of the script, {source.run.path}")
             return decide(replace(request, run=request.run.model_copy(update={"resume": "auto"})), run, None)
         return decide(request, run, source)
+
+    def _is_other_run(self, source: RunEvidence) -> bool:
+        """All runs of a script get the outer run.resume, but the checkpoint of one fold is not meant for the others."""
+        request = self._request
+        if source.path in (*request.opened, *(run.path.resolve() for run in self._siblings)):
+            return True
+        if not (request.is_script and request.has_outer_dir and source.statement.program):
+            return False
+        if recognize(request.statement, request.run, [source], ()):
+            return False
+        is_one_of_several = bool(_OF_SCRIPT.fullmatch(source.path.name) or RunDir(source.path).further_runs())
+        return is_one_of_several or any(recognize(run.statement, request.run, [source], ()) for run in self._siblings)
 
     def _find(self) -> RunEvidence | None:
         request, settings = self._request, self._request.run
@@ -93,9 +105,9 @@ class RunSearch:
     def _recognized(self, runs: list[RunEvidence]) -> RunEvidence | None:
         stated = self._request.statement
         opened = [run.path for run in runs if run.path.resolve() in self._request.opened]
-        run = recognize(stated, self._request.run.name, runs, opened)
+        run = recognize(stated, self._request.run, runs, opened)
         if run is None:
-            self.notes += notes_on_new_run(stated, runs, opened)
+            self.notes += notes_on_new_run(stated, self._request.run, runs, opened)
         return run
 
     def _of_earlier_launch(self) -> RunEvidence | None:
@@ -109,7 +121,7 @@ class RunSearch:
     def _below(self, directory: Path) -> RunEvidence:
         everywhere = map(self._evidence, [directory, *self._directories(directory, _OF_SCRIPT)])
         runs = [run for run in everywhere if run.has_begun or run.path.resolve() in self._request.opened]
-        self._siblings |= {run.path.resolve() for run in runs}
+        self._siblings = runs
         if run := self._recognized(runs):
             return run
         taken = {run.path for run in runs}
@@ -118,7 +130,8 @@ class RunSearch:
     def newest_in(self, folder: Path, element: str = "") -> RunEvidence | None:
         """The newest run of a job that has saved. `element`: of a job array, whose runs lie one level deeper."""
         request, fallback, passed_over = self._request, None, ""
-        for path in reversed(sorted(self._directories(folder, _OF_JOB), key=_created)):  # noqa: C413 # ties too
+        paths = sorted(self._directories(folder, _OF_JOB), key=_created)
+        for path in reversed(paths):
             run = self._evidence(path / element)
             if not run.has_saved:
                 continue
@@ -128,10 +141,20 @@ class RunSearch:
             elif isinstance(options, dict) and options != {**options, **request.task_options}:
                 fallback = fallback or run  # these are settings, which a resumed job may change
             else:
+                self._check_arguments_known(run, paths)
                 return run
         if passed_over and not fallback:
             self.notes.append(f"{passed_over}, so this is a new run; to resume that one, give its run.dir")
         return fallback
+
+    def _check_arguments_known(self, run: RunEvidence, all_paths: list[Path]) -> None:
+        """Runs without an id have not recorded them. If each start made a new one, they may be folds."""
+        is_in_doubt = self._request.statement.arguments and not run.identity and run.recorded("run", "resume") == "no"
+        if is_in_doubt and sum(RunDir(path).has_checkpoint for path in all_paths) > 1:
+            raise SettingsError(
+                f"the runs in {run.path.parent} have not recorded the arguments of their tasks, so run.resume=auto "
+                f"cannot tell which one is meant: name it, as in run.dir={run.path}"
+            )
 
 
 def _places_below(directory: Path) -> Iterator[Path]:

@@ -17,7 +17,6 @@ from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.start.load import LoadedJob
 from hpctrain.train.trainer import Trainer
 
 log = logging.getLogger("hpctrain")
@@ -93,33 +92,6 @@ def resume(
     trainer.start_at(checkpoint.step, checkpoint.state, is_newest=is_newest)
     log.info("continues from %s", checkpoint.path)
     return notes
-
-
-def check_same_task(loaded: LoadedJob, trainer: Trainer, checkpoint: Checkpoint) -> tuple[str, ...]:
-    """Raise SettingsError if a task with other arguments would get the model of this run; else returns notes.
-
-    It may train on with another rate, for example. But another fold has been trained on its validation data, and a
-    finished run would pass for the result of the new arguments.
-    """
-    start = loaded.start
-    if start.run is None or start.source:
-        return ()
-    stated = start.request.statement
-    names = stated.other_arguments(start.run.statement) + ["task.options"] * ("task.options" in loaded.changes)
-    if not names:
-        return ()
-    test_data = trainer.data.test_fingerprint
-    has_other_data = checkpoint.state.get("test_data", test_data) != test_data
-    # The same script may pass a time or a temporary path, which differs at each launch.
-    is_repeated = start.is_same_command and start.request.is_restart
-    is_over = checkpoint.step >= trainer.total_steps and not is_repeated
-    other = f"the run in {start.run.path} was trained with other arguments of the task ({listed(names)})"
-    if (has_other_data or is_over) and loaded.job.data.changed == "refuse":
-        why = "other validation data" if has_other_data else "has no step left"
-        raise SettingsError(
-            f"{other}, and {why}: give this task its own run.dir, or set data.changed=accept to take that model"
-        )
-    return (other,)
 
 
 def position_keys(data: Data, seed: int, optimizer: str, batch_size: int, num_samples: int) -> dict[str, Any]:

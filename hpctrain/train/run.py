@@ -20,7 +20,8 @@ from hpctrain.start.load import LoadedJob
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.initial_weights import load_initial_weights
-from hpctrain.train.resume import check_same_task, first_release_settings, resume, with_order_of
+from hpctrain.train.resume import first_release_settings, resume, with_order_of
+from hpctrain.train.same_task import check_same_task
 from hpctrain.train.summary import job_summary, run_info
 from hpctrain.train.trainer import Trainer
 

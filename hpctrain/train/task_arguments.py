@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum
+from functools import partial
 from itertools import islice
 from numbers import Number
 from pathlib import PurePath
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -55,12 +59,12 @@ def _parts(value: Any, depth: int) -> Iterator[object]:
     torch = sys.modules.get("torch")
     if value is None or isinstance(value, Number | str | bytes | PurePath | Enum | range | slice):
         yield str(value)[:_MOST_ELEMENTS]
-    elif inspect.isroutine(value) or inspect.isclass(value) or inspect.ismodule(value):
-        yield getattr(value, "__name__", "")
+    elif inspect.isbuiltin(value) or inspect.isclass(value) or inspect.ismodule(value) or isinstance(value, np.ufunc):
+        yield value.__name__
     elif depth == 0:
         yield type(value).__name__
-    elif torch and isinstance(value, torch.nn.Module):
-        yield [type(layer).__name__ for layer in value.modules()]  # its weights may be random
+    elif torch and isinstance(value, torch.nn.Module | torch.dtype):
+        yield re.sub(r"0x\w+", "", repr(value))  # the options of its layers; the weights may be random
     elif torch and torch.is_tensor(value):
         yield tuple(value.shape)
         if type(value) is torch.Tensor and value.layout == torch.strided and not (value.is_meta or value.is_quantized):
@@ -79,6 +83,12 @@ def _parts(value: Any, depth: int) -> Iterator[object]:
 
 
 def _entries(value: Any) -> list[Any]:
+    if isinstance(value, partial):
+        return [value.func, value.args, value.keywords]
+    if inspect.ismethod(value):
+        return [value.__name__, value.__self__]
+    if inspect.isfunction(value):
+        return _entries_of_function(value)
     if isinstance(value, set | frozenset):
         value = sorted(value, key=str)
     if isinstance(value, list | tuple):
@@ -88,6 +98,17 @@ def _entries(value: Any) -> list[Any]:
     if not isinstance(value, Mapping):  # private attributes hold caches and handles
         value = {name: entry for name, entry in getattr(value, "__dict__", {}).items() if not name.startswith("_")}
     return [part for pair in islice(value.items(), _MOST_ENTRIES) for part in pair]
+
+
+def _entries_of_function(function: FunctionType) -> list[Any]:
+    """A function with a name stays the same when it is edited."""
+    entries: list[Any] = [function.__name__, function.__defaults__]
+    if function.__name__ == "<lambda>":
+        entries += [function.__code__.co_names, function.__code__.co_consts]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # its variable has no value yet
+            entries.append(cell.cell_contents)
+    return entries
 
 
 def _spread(length: int, most: int) -> np.ndarray:

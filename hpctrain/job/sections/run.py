@@ -30,6 +30,9 @@ class Run(Section):
         "in the newest run directory of this job), or start from the beginning if it never had one; or the path of a "
         "checkpoint, to branch or roll back. Settings that are not given are those of the continued run",
     )
+    match_by_order: bool = Field(
+        False, description="a script never skips a run, so those that state the same are resumed by their order"
+    )
     private: bool = Field(
         False, description="only the owner can use the files of the run; always so with encryption or privacy"
     )

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointMismatchError
 from hpctrain.optim.optimizer import Optimizer
 from hpctrain.parallel.state import Segment, StateSource, check_model, read_elements, segments_of
 
@@ -110,7 +110,7 @@ class NnState:
             return
         expected = {"step", *(f"{name}.{kind}" for name in self._values for kind in self._optimizer.slots)}
         if found != expected:
-            raise CheckpointError(
+            raise CheckpointMismatchError(
                 f"the state does not fit the optimizer {type(self._optimizer).__name__}: "
                 f"missing {sorted(expected - found)}, unknown {sorted(found - expected)}"
             )

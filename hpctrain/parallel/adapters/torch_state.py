@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.library import on_host
-from hpctrain.errors import CheckpointError
+from hpctrain.errors import CheckpointError, CheckpointMismatchError
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
@@ -186,7 +186,7 @@ class TorchState:
         of_optimizers = {name for name in source.arrays if name.startswith("optimizer/")}
         found = find_state(source, self._names)
         if unknown := of_optimizers - {*found.values()}:
-            raise CheckpointError(f"the checkpoint contains {min(unknown)}, which this job does not have")
+            raise CheckpointMismatchError(f"the checkpoint contains {min(unknown)}, which this job does not have")
         if found:
             for step in self._steps:
                 step.load(source, found)

@@ -153,7 +153,7 @@ class Operator(RuleBasedStateMachine):
 
         done = self.commands.run([*settings, *more], script, **dict(launch))
 
-        assert done.code in ((2, 1) if is_wrong else (0, 75, KILLED)) or is_lost, done.output
+        assert done.code in ((2,) if is_wrong else (0, 75, KILLED)) or is_lost, done.output
         trained = [visit for visit in done.visits if visit.last_step > visit.first_step or visit.saved]
         assert not (is_wrong and trained), done.output
         if not trained:

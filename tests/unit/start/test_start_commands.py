@@ -15,6 +15,7 @@ import hpctrain
 from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import SettingsError
+from hpctrain.key import main as key_main
 from hpctrain.launch.supervision import supervision
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
@@ -179,6 +180,37 @@ def test_runs_without_directories_are_known_by_their_names_or_begin_again(comman
     assert (done.code, results) == (0, {0: 6, 1: 12, 2: 18})
     assert spans(done)[2] == (4 if names == "abc" else 0, 6)
     assert ("nothing tells this run" in done.output) == (names == "aaa")
+
+
+def test_runs_that_state_the_same_are_resumed_by_their_order_on_request(commands):
+    commands.script = lambda: [counting() for _ in range(3)] and 0
+    done = commands.run(["run.dir=j", "run.match_by_order=true"], [], is_supervised=True, fate="kill", after=11)
+    assert spans(done) == [(0, 6), (0, 5), (6, 6), (4, 6), (0, 6)]
+
+
+@pytest.mark.parametrize(("made", "folder", "first_steps"), [("01", "j/run-2", [0, 4, 0]), ("0", "j", [4, 0, 0])])
+def test_a_branch_of_one_fold_is_not_the_start_of_the_others(commands, made, folder, first_steps):
+    commands.run(["run.dir=j", "checkpoint.every_steps=4"], ["own", made, "0.5", "6"])
+    done = commands.run(["run.dir=b", f"run.resume={folder}/checkpoints/step-00000004"], ["own", "012", "0.5", "6"])
+    assert [visit.first_step for visit in done.visits] == first_steps
+
+
+def test_a_restored_step_outlasts_the_loss_of_the_directory(commands):
+    for steps in (4, 6):
+        commands.run([*JOB, *AGAIN, "checkpoint.backup=store", f"training.max_steps={steps}"])
+    assert "goes on after step 4" in commands.checkpoint("restore", "store", "r", "--step", 4).output
+    shutil.rmtree("r")
+    assert spans(commands.run([*AGAIN, "checkpoint.backup=store"])) == [(4, 6)]
+
+
+def test_a_new_key_unlocks_all_runs_in_the_directory(commands):
+    for name in ("old", "new"):
+        key_main(["new", name])
+    commands.run(["run.dir=j", "checkpoint.every_steps=4", "checkpoint.key_file=old"], FOLDS)
+    commands.run(["run.dir=j", "run.resume=j/checkpoints/step-00000004"], FOLDS)
+    assert key_main(["rotate", "j", "--new-key-file", "new"]) == 0
+    os.remove("old")
+    assert [commands.checkpoint("verify", path).code for path in ("j", "j/run-2", "j/set-aside/1")] == [0, 0, 0]
 
 
 def test_a_time_in_a_name_is_the_same_run_and_a_random_one_is_not_requeued_for_ever(commands):

@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -43,6 +44,14 @@ def test_each_fold_has_its_own_run(commands):
     assert visits[0].dir == visits[2].dir != visits[1].dir
 
 
+def test_a_fold_that_is_no_argument_does_not_get_the_model_of_another(commands):
+    fit(commands, task := Line(), 1)
+    assert "other settings (optimizer.lr)" in fit(commands, task, 1, "optimizer.lr=0.5").output
+    task.fold = 1
+    refused = fit(commands, task, 1)
+    assert (refused.code, "other validation data" in refused.output) == (2, True)
+
+
 def test_a_named_directory_takes_other_arguments_only_to_train_on_with_the_same_data(commands):
     fit(commands, Line(), 1, "run.dir=r")
     assert "(fold), and other validation data" in fit(commands, Line(1), 2, "run.dir=r").output
@@ -62,6 +71,9 @@ def test_a_restart_has_the_job_file_of_its_first_launch(commands):
     "make",
     [
         lambda k: np.arange(10**5) % 5 == k,
+        lambda k: torch.nn.Dropout(k / 2),
+        lambda k: partial(int, k),
+        lambda k: lambda: k,
         lambda k: Subset(TensorDataset(X), [k, 5]),
         lambda k: Namespace(fold=k, net=torch.nn.Linear(2, 2), act=torch.relu),
         lambda k: {"rows": X[k::2].bfloat16(), "names": {"a", "b"}},
