@@ -1,27 +1,18 @@
-"""How `Run.track` gets and sets the state of an object, and the random generators of the process."""
+"""How `Run.track` gets and sets the state of an object."""
 
 from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, MutableSequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Mapping, MutableMapping, MutableSequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.global_generators import Stateful
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
-
-
-@dataclass(frozen=True)
-class Stateful:
-    """Functions that return the state of an object, and that load one into it."""
-
-    get: Callable[[], Any]
-    set: Callable[[Any], object]
 
 
 def stateful(name: str, thing: Any) -> Stateful:
@@ -66,35 +57,3 @@ def _replace_content(thing: Any, content: Any) -> None:
         raise ValueError(f"its shape was {tuple(content.shape)}, and is {tuple(thing.shape)}")
     else:
         (thing if isinstance(thing, np.ndarray) else thing.detach())[...] = content
-
-
-def global_generators() -> dict[str, Stateful]:
-    """Those of Python, NumPy and torch; that of the current GPU only if it is in use."""
-    found = {"python": Stateful(random.getstate, random.setstate)}
-    found["numpy"] = Stateful(np.random.get_state, np.random.set_state)
-    if torch := sys.modules.get("torch"):
-        found["torch"] = Stateful(torch.get_rng_state, torch.set_rng_state)
-        if torch.cuda.is_initialized():
-            found["cuda"] = Stateful(torch.cuda.get_rng_state, torch.cuda.set_rng_state)
-    return found
-
-
-def seed_generator(name: str, seed: int) -> None:
-    """One of `global_generators`."""
-    if name == "python":
-        random.seed(seed)
-    elif name == "numpy":
-        np.random.seed(seed % 2**32)
-    elif name == "torch":
-        sys.modules["torch"].default_generator.manual_seed(seed)
-    else:
-        sys.modules["torch"].cuda.manual_seed(seed)
-
-
-@contextmanager
-def generators_kept() -> Iterator[None]:
-    """Context after which the global random generators are as before."""
-    with ExitStack() as undo:
-        for generator in global_generators().values():
-            undo.callback(generator.set, generator.get())
-        yield

@@ -20,10 +20,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, default_collate
 
+from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
-from hpctrain.run.stateful import global_generators, seed_generator
 
 Collate = Callable[[list[Any]], Any]
 

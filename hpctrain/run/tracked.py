@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.arrays.global_generators import Stateful, global_generators, seed_generator
 from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import take_snapshot
@@ -25,7 +26,7 @@ from hpctrain.parallel.state import Segment, shards
 from hpctrain.run.checkpoint_saver import Snapshots
 from hpctrain.run.model_state import ArraysBelow, ModelState
 from hpctrain.run.state_tree import Arrays, decode, encode
-from hpctrain.run.stateful import Stateful, global_generators, on_present_devices, seed_generator, stateful
+from hpctrain.run.stateful import on_present_devices, stateful
 from hpctrain.run.tracked_model import TrackedModel, tracked_model
 
 FORMAT = 1

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from weakref import ref
 
+from hpctrain.arrays.global_generators import Stateful
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.registry import distributed_in, distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.stateful import Stateful
 
 
 class TrackedModel:

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_init_recorder import RECORDER
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import unchanged

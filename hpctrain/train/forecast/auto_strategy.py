@@ -8,13 +8,13 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.errors import InputError
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.run import Run
-from hpctrain.run.stateful import generators_kept
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.train.forecast.choose_strategy import StrategyChoice, StrategyOption, choose_together
 from hpctrain.train.forecast.memory_check import agreed_room, size_check

@@ -13,6 +13,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.comm.operation import Op
@@ -26,7 +27,6 @@ from hpctrain.parallel.pipeline.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
-from hpctrain.run.stateful import seed_generator
 from hpctrain.run.torch_mean import sums_over_ranks
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.tracing.torch_snapshot import BufferSnapshot
@@ -86,7 +86,9 @@ class TaskEngine(LoopChunks):
     def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> Iterator[None]:
         """The divisor of each term is known before the first backward pass."""
         synchronizer, plan, stage = self._synchronizer, self._synchronizer.plan, self._stage
-        self._seeded, self._prepared = {}, {id(part): self._with_inputs(part) for part in micro_batches if len(part)}
+        self._seeded, self._prepared = {}, {}
+        if not synchronizer.privacy:  # a private step may divide them further
+            self._prepared = {id(part): self._with_inputs(part) for part in micro_batches if len(part)}
         if trains:
             synchronizer.before_batch()
             self._factors = self._factors_of([*self._prepared.values()], micro_batches[0].global_size)

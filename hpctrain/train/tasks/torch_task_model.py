@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
+from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job, Optimizer
 from hpctrain.models.model_size import SizeCheck
@@ -18,7 +19,6 @@ from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.run.stateful import seed_generator
 from hpctrain.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,

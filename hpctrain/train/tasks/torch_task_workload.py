@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import ConcatDataset, Subset
 
 from hpctrain.arrays.freed_memory import freeing_everything
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.collectives.group import Group
 from hpctrain.comm.solo import Solo
 from hpctrain.data.batch import Batch
@@ -39,7 +40,7 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.stateful import generators_kept, stateful
+from hpctrain.run.stateful import stateful
 from hpctrain.tracing.torch_deferred_init import standing_in
 from hpctrain.tracing.torch_initial_state import allocate_initial_state
 from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in

@@ -10,13 +10,13 @@ from typing import Any
 import torch
 from torch.utils.data import default_collate
 
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA, tree_prefix, weight_arrays
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
 from hpctrain.run.model_state import ArraysBelow
 from hpctrain.run.state_tree import decode
-from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_deferred_init import defer, is_deferred
 from hpctrain.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
+from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.order import num_batches
@@ -24,7 +25,6 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
-from hpctrain.run.stateful import generators_kept
 from hpctrain.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format

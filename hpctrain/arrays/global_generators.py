@@ -1,0 +1,52 @@
+"""The random generators of the process: those of Python, NumPy and torch."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+
+@dataclass(frozen=True)
+class Stateful:
+    """Functions that return the state of an object, and that load one into it."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+def global_generators() -> dict[str, Stateful]:
+    """Those of Python, NumPy and torch; that of the current GPU only if it is in use."""
+    found = {"python": Stateful(random.getstate, random.setstate)}
+    found["numpy"] = Stateful(np.random.get_state, np.random.set_state)
+    if torch := sys.modules.get("torch"):
+        found["torch"] = Stateful(torch.get_rng_state, torch.set_rng_state)
+        if torch.cuda.is_initialized():
+            found["cuda"] = Stateful(torch.cuda.get_rng_state, torch.cuda.set_rng_state)
+    return found
+
+
+def seed_generator(name: str, seed: int) -> None:
+    """One of `global_generators`."""
+    if name == "python":
+        random.seed(seed)
+    elif name == "numpy":
+        np.random.seed(seed % 2**32)
+    elif name == "torch":
+        sys.modules["torch"].default_generator.manual_seed(seed)
+    else:
+        sys.modules["torch"].cuda.manual_seed(seed)
+
+
+@contextmanager
+def generators_kept() -> Iterator[None]:
+    """Context after which the global random generators are as before."""
+    with ExitStack() as undo:
+        for generator in global_generators().values():
+            undo.callback(generator.set, generator.get())
+        yield
