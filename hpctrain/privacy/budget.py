@@ -21,7 +21,7 @@ _AGAIN = "start again in another directory"
 
 
 class PrivacyBudget:
-    """All ranks call each method, except `sample`, and get the same errors.
+    """All ranks call each method, except `sample` and `seed`, and get the same errors. Only a new step writes files.
 
     Attributes:
         noise, total_steps: the multiplier of new steps, and the length of the run, from `plan` on.
@@ -52,7 +52,9 @@ class PrivacyBudget:
         )
         self.noise, self.total_steps = settings.noise or self.ledger.last_noise, 0
         self._num_samples, self.batch_size = self.ledger.content["sampling"] or (1, 0)
-        self._is_test, self._is_written = bool(settings.test_key or saved.get("has_test_key")), False
+        self._is_test = bool(settings.test_key or saved.get("has_test_key") or self.ledger.content.get("has_test_key"))
+        self.ledger.content["has_test_key"] = self._is_test
+        self._is_written = False
         self._most = inf  # the epsilon at the end of the plan
         if saved and self.ledger.is_new:
             note(
@@ -78,6 +80,15 @@ class PrivacyBudget:
                 f"{self.batch_size:,}, not for {num_samples:,} in batches of {batch_size:,}: restore them, or {_AGAIN}"
             )
         self._num_samples, self.batch_size = self.ledger.content["sampling"] = sampling
+
+    def set_program(self, program: str, initial_weights: str, *, may_replay: bool) -> None:
+        """Call it before samples are drawn; see `Ledger.set_program`."""
+        ledger = self.ledger
+        ledger.set_program(program, initial_weights, may_replay=may_replay and self.settings.replay)
+        if ledger.first_new_step > ledger.step:
+            self._note(f"privacy: steps {ledger.step + 1:,} to {ledger.first_new_step:,} are replayed at no cost")
+        if (num_others := ledger.history.total() - ledger.first_new_step) > 0:
+            self._note(f"privacy: epsilon also counts {num_others:,} steps of earlier starts that are not replayed")
 
     def plan(self, total_steps: int) -> None:
         """Choose the noise for a run of this length; 0: it is not known. Raises SettingsError."""
@@ -107,8 +118,9 @@ class PrivacyBudget:
         most = accountant.epsilon(history_with(noise)) if noise < inf else inf
         if budget and most > budget:
             needed = f"; with privacy.noise={noise:g} they would reach {most:.4g}" * (noise < inf)
+            num_new = self.total_steps - self.ledger.first_new_step
             raise SettingsError(
-                f"privacy.epsilon={budget:g} is too small for {self.total_steps - self.ledger.step:,} further steps, "
+                f"privacy.epsilon={budget:g} is too small for {num_new:,} further steps, "
                 f"with {spent:.4g} spent so far{needed}: raise it to the budget of the whole run"
             )
         return noise, most
@@ -117,20 +129,17 @@ class PrivacyBudget:
         """The ids of the global batch of a step, from 0. Any rank and thread."""
         return poisson_sample(self.ledger.key_of_step(step, "samples"), self._num_samples, self._accountant.rate)
 
+    def seed(self, step: int, *purpose: str | int) -> int:
+        """A secret seed for other random numbers of a step. Any rank and thread."""
+        return int.from_bytes(self.ledger.key_of_step(step, *purpose)[:7])
+
     def spend(self, sketch: np.ndarray) -> tuple[bytes, float]:
         """Record the next step, whose gradient has this sketch; returns the key and the multiplier of its noise."""
         ledger = self.ledger
-        if replayed := ledger.replay(sketch):
-            return replayed
+        if ledger.step < ledger.first_new_step:
+            return ledger.replay(sketch)
         if self._most == inf:
             self.plan(0)
-        if ledger.is_repeating and ledger.replays:
-            ledger.replays = False
-            self._note(
-                f"privacy: step {ledger.step + 1:,} has another gradient than before the restart, so repeated steps "
-                "get new noise, and count again"
-            )
-            self.plan(self.total_steps)
         if self.settings.epsilon and ledger.step >= self.total_steps:
             error = SettingsError(
                 f"privacy.epsilon={self.settings.epsilon:g} was planned for {self.total_steps:,} batches, and the "

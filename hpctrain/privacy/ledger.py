@@ -1,12 +1,15 @@
 """The privacy ledger of a run: its secrets, and all steps that it has made, also those that no checkpoint has.
 
-    privacy.key     JSON: format, id, secrets (one for each start), sampling, fingerprint; first_step and history of the
-                    steps that were made in another directory
+    privacy.key     JSON: format, id, sampling, fingerprint; `secrets` and `starts`, with an item for each start that
+                    has made a step; `spent`, the steps that were known at the last of them
     privacy.steps   an `ENTRY` for each noisy gradient, written before that is used
 
-A step that is repeated has the samples of the first time. If its gradient is the same, so is its noise, which reveals
-nothing new. Another gradient gets new noise; together they are one Gaussian mechanism with less noise than either.
-New steps use the secret of this start, so two copies of a directory never share the noise of a new step.
+A step that the same program makes again from the same state is replayed: it has the same samples and noise, which
+reveals nothing new. Every other step uses the secret of this start, and counts. The gradient has no part in this
+decision, or epsilon would tell whether a change has affected a sample.
+
+Steps are counted by the start that made them, here and in checkpoints. So a ledger and a checkpoint can be merged,
+whichever is older, and also if they come from two copies of a run.
 """
 
 from __future__ import annotations
@@ -27,12 +30,13 @@ from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.privacy.keystream import Keystream, derive_key
 from hpctrain.whole_file import whole_file, why_not_written
 
-FORMAT = 1
+FORMAT = 2
 SKETCH_LENGTH = 4
 ENTRY = np.dtype([("step", "<i8"), ("start", "<i8"), ("noise", "<f8"), ("sketch", "<i8", SKETCH_LENGTH)])
 """`start`: the number of its secret. `sketch`: random projections of the gradient, float64, encrypted."""
 
 _ROUNDING = 1e-4, 1e-5  # of a sketch: in clipping norms, and relative
+_ANY_PROGRAM = "any"  # format 1 has not recorded it
 
 
 @dataclass(frozen=True)
@@ -51,13 +55,15 @@ class LedgerFiles:
             check_format(content, str(self.key))
             entries = np.frombuffer(journal, ENTRY, len(journal) // ENTRY.itemsize)
             entries = entries[: len(np.trim_zeros(entries["noise"], "b"))]  # a crash may leave zeros
+            if content["format"] == 1:
+                content = _from_format_1(content, entries)
             if not _is_consistent(content, entries):
                 raise ValueError
         except FileNotFoundError:
             return None
         except OSError as error:
             raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        except (ValueError, KeyError, TypeError, ArithmeticError, RecursionError):
             raise DataError(
                 f"{self.key} or {self.steps.name} is damaged: remove both to continue with the budget of the "
                 "checkpoint, which does not count later steps"
@@ -88,29 +94,51 @@ class LedgerFiles:
             raise HpctrainError(f"cannot write {self.steps}: {why_not_written(error, self.steps)}") from error
 
 
+def _from_format_1(content: dict[str, Any], entries: np.ndarray) -> dict[str, Any]:
+    """All its starts count as one, which has the id of the ledger."""
+    noises: dict[int, float] = {}
+    for step, noise in entries[["step", "noise"]].tolist():
+        if not noise > 0:
+            raise ValueError
+        if step in noises:  # two gradients of the same samples are one Gaussian mechanism with less noise
+            noise = (noises[step] ** -2 + noise**-2) ** -0.5
+        noises[step] = noise
+    history = Counter(dict(content.pop("history")))
+    first = content.pop("first_step")
+    if [*noises] != [*range(first, first + len(noises))] or first > history.total():
+        raise ValueError
+    history.update(noises.values())
+    # If a step has several entries, it is not known which of them follows a checkpoint.
+    program = _ANY_PROGRAM if len(noises) == len(entries) else ""
+    starts = [{"id": content["id"], "after": content["id"], "program": program} for _ in content["secrets"]]
+    spent = [[content["id"], noise, count] for noise, count in history.items()]
+    return {**content, "format": FORMAT, "starts": starts, "spent": spent}
+
+
 def _is_consistent(content: Mapping[str, Any], entries: np.ndarray) -> bool:
-    """Whether every step is counted, and has a secret. Values of other types may raise Python's errors."""
-    first, history, keys = content["first_step"], dict(content["history"]), content["secrets"]
+    """Whether every step has a start and a secret. Values of other types may raise Python's errors."""
+    keys, starts = content["secrets"], content["starts"]
     num_samples, batch_size = content["sampling"] or (1, 0)
-    steps, places = np.unique(entries["step"], return_index=True)
+    counts = [num_samples, batch_size, *(count for _, _, count in content["spent"])]
+    noises = [*np.unique(entries["noise"]), *(noise for _, noise, _ in content["spent"])]
     return bool(
-        [type(content[name]) for name in ("id", "secrets", "fingerprint")] == [str, list, dict]
-        and all(type(count) is int and count >= 0 for count in (first, num_samples, batch_size, *history.values()))
+        [type(content[name]) for name in ("id", "secrets", "starts", "fingerprint")] == [str, list, list, dict]
+        and all(type(start[name]) is str for start in starts for name in ("id", "after", "program"))
+        and all(type(start_id) is str for start_id, _, _ in content["spent"])
+        and all(type(count) is int and count >= 0 for count in counts)
         and max(batch_size, 1) <= num_samples
-        and first <= sum(history.values())
-        and all(1e-100 < noise < 1e100 for noise in (*history, *np.unique(entries["noise"])))
-        and all(len(bytes.fromhex(key)) == 32 for key in keys)
+        and all(1e-100 < noise < 1e100 for noise in noises)
+        and [len(bytes.fromhex(key)) for key in keys] == [32] * len(starts)
         and np.isin(entries["start"], range(len(keys))).all()
-        and np.array_equal(steps[places.argsort()] - first, np.arange(len(steps)))
     )
 
 
 def check_format(content: Mapping[str, Any], name: str) -> None:
     """Raises SettingsError."""
-    if content["format"] != FORMAT:
+    if content["format"] not in (1, FORMAT):
         raise SettingsError(
-            f"{name} has format {content['format']!r}, but this version of hpctrain reads format {FORMAT}: install a "
-            "newer one"
+            f"{name} has format {content['format']!r}, but this version of hpctrain reads formats up to {FORMAT}: "
+            "install a newer one"
         )
 
 
@@ -120,84 +148,134 @@ class Ledger:
     Attributes:
         content: of privacy.key.
         step: the number of the next one, from 0.
-        history: of all steps that were ever made.
-        replays: whether all repeated steps of this start have had their earlier gradients.
         last_noise: the newest multiplier of earlier starts; 0 if there is none.
         is_new: whether it knows only the steps of the checkpoint.
     """
 
     def __init__(
-        self, found: tuple[dict[str, Any], np.ndarray] | None, saved: Mapping[str, Any], test_key: str = ""
+        self, stored: tuple[dict[str, Any], np.ndarray] | None, saved: Mapping[str, Any], test_key: str = ""
     ) -> None:
-        """Begin a start. `found`: in the directory. `saved`: the `state` in the checkpoint, if there is one."""
+        """Begin a start. `stored`: in the directory. `saved`: the `state` in the checkpoint, if there is one."""
+        if stored and saved.get("id", stored[0]["id"]) != stored[0]["id"]:
+            stored = None
+        new = {"format": FORMAT, "id": saved.get("id", secrets.token_hex(8)), "sampling": saved.get("sampling")}
+        new |= {"fingerprint": {}, "secrets": [], "starts": [], "spent": []}
+        self.content, self._entries = stored or (new, np.empty(0, ENTRY))
+        self.is_new = not stored
+        self.num_entries = len(self._entries)
         self.step: int = saved.get("next_step", 0)
-        if found and (saved.get("id", found[0]["id"]) != found[0]["id"] or not self._is_in(*found)):
-            found = None
-        new = {"format": FORMAT, "id": saved.get("id", secrets.token_hex(8)), "first_step": self.step, "secrets": []}
-        new |= {"history": saved.get("history", []), "sampling": saved.get("sampling"), "fingerprint": {}}
-        self.content, entries = found or (new, np.empty(0, ENTRY))
-        self.content["secrets"].append(derive_key(test_key.encode()).hex() if test_key else secrets.token_hex(32))
-        self.is_new, self.replays, self.num_entries = not found, True, len(entries)
-        self.last_noise = float(entries["noise"][-1] if len(entries) else saved.get("noise", 0.0))
-        noises: dict[int, float] = {}
-        for step, noise in entries[["step", "noise"]].tolist():
-            noises[step] = _together(noises.get(step), noise)
-        self.history: Counter[float] = Counter(dict(self.content["history"])) + Counter(noises.values())
-        self._noises = {step: noise for step, noise in noises.items() if step >= self.step}
-        self._earlier: dict[int, list[Any]] = {}  # the entries of the steps that this start repeats
-        for entry in entries[entries["step"] >= self.step]:
-            self._earlier.setdefault(int(entry["step"]), []).append(entry)
+        self.last_noise = float(self._entries["noise"][-1] if self.num_entries else saved.get("noise", 0.0))
+        self._spent = _spent_in(self.content) | _spent_in(saved) | self._spent_in_journal()
+        self._last_start: str = saved.get("last_start", self.content["id"])  # it has made the step before
+        self._replays: dict[int, Any] = {}  # entries by their steps
 
-    def _is_in(self, content: Mapping[str, Any], entries: np.ndarray) -> bool:
-        return bool(len(entries) and content["first_step"] <= self.step <= entries["step"].max() + 1)
+        secret = derive_key(test_key.encode()) if test_key else secrets.token_bytes(32)
+        start_id = derive_key(secret, "start", self._spent.total())[:8].hex()
+        self._start = {"id": start_id, "after": self._last_start, "program": ""}
+        self.content["secrets"].append(secret.hex())
+        self.content["starts"].append(self._start)
+        self.content["spent"] = self.state()["spent"]
+
+    def _spent_in_journal(self) -> Counter[tuple[str, float]]:
+        """Entries of format 1 are left out: they were counted when it was read."""
+        ids = [start["id"] for start in self.content["starts"]]
+        steps = self._entries[["start", "noise"]].tolist()
+        return Counter((ids[start], noise) for start, noise in steps if ids[start] != self.content["id"])
+
+    def set_program(self, program: str, initial_weights: str, *, may_replay: bool) -> None:
+        """Decide which steps are replayed, by digests of the program and, before step 0, of the weights."""
+        if not self.step:
+            self._last_start = initial_weights
+        step, last = self.step, self._last_start
+        newest = self._newest_entries() if may_replay else {}
+        while (step, last) in newest:
+            start = self.content["starts"][newest[step, last]["start"]]
+            if start["program"] not in (program, _ANY_PROGRAM):
+                break
+            self._replays[step] = newest[step, last]
+            last = start["id"]
+            step += 1
+        self._start.update(program=program, after=last)
+
+    def _newest_entries(self) -> dict[tuple[int, str], Any]:
+        """Those from the next step on, by their step and the start that has made the step before."""
+        newest = {}
+        for index in np.flatnonzero(self._entries["step"] >= self.step):
+            entry = self._entries[index]
+            start = self.content["starts"][entry["start"]]
+            is_first = index == 0 or self._entries[index - 1]["start"] != entry["start"]
+            newest[int(entry["step"]), start["after" if is_first else "id"]] = entry
+        return newest
+
+    @property
+    def history(self) -> Counter[float]:
+        """The number of all steps that were ever made, by their multiplier."""
+        history = Counter[float]()
+        for (_, noise), count in self._spent.items():
+            history[noise] += count
+        return history
+
+    @property
+    def first_new_step(self) -> int:
+        """The next step that is not replayed."""
+        return max(self.step, next(reversed(self._replays), -1) + 1)
+
+    def history_until(self, stop: int, noise: float) -> Counter[float]:
+        """The history if the new steps before number `stop` are made with this multiplier."""
+        return self.history + Counter({noise: max(stop - self.first_new_step, 0)})
 
     def state(self) -> dict[str, Any]:
         """For a checkpoint: nothing in it is secret."""
         kept = {name: self.content[name] for name in ("format", "id", "sampling")}
-        return {**kept, "next_step": self.step, "history": [*map(list, self.history.items())]}
+        spent = [[start_id, noise, count] for (start_id, noise), count in self._spent.items()]
+        return {**kept, "next_step": self.step, "last_start": self._last_start, "spent": spent}
 
-    def _key(self, start: int, *purpose: str | int) -> bytes:
-        return derive_key(bytes.fromhex(self.content["secrets"][start]), *purpose)
+    def _secret(self, step: int) -> bytes:
+        start = self._replays[step]["start"] if step in self._replays else -1
+        return bytes.fromhex(self.content["secrets"][start])
 
     def key_of_step(self, step: int, *purpose: str | int) -> bytes:
-        """The same each time that the step is made. Any thread."""
-        return self._key(self._earlier[step][0]["start"] if step in self._earlier else -1, *purpose, step)
+        """It is the same when the step is replayed. Any thread."""
+        return derive_key(self._secret(step), *purpose, step)
 
-    @property
-    def is_repeating(self) -> bool:
-        """Whether an earlier start has made the next step."""
-        return self.step in self._earlier
+    def _key_of_entry(self, purpose: str) -> bytes:
+        return derive_key(self._secret(self.step), purpose, self.step, 0)  # stored steps need the 0
 
-    def replay(self, sketch: np.ndarray) -> tuple[bytes, float] | None:
-        """If the next step has had this gradient before, make it, and return the key and multiplier of its noise."""
-        for attempt, entry in enumerate(self._earlier.get(self.step, ()) if self.replays else ()):
-            before = (entry["sketch"] ^ self._pad(entry["start"], attempt)).view("<f8")
-            if np.abs(before - sketch).max() <= _ROUNDING[0] + _ROUNDING[1] * np.abs(sketch).max():
-                self.step += 1
-                return self._key(entry["start"], "noise", self.step - 1, attempt), float(entry["noise"])
-        return None
+    def _pad(self) -> np.ndarray:
+        return Keystream(self._key_of_entry("sketch")).words(SKETCH_LENGTH)
+
+    def replay(self, sketch: np.ndarray) -> tuple[bytes, float]:
+        """Make the next step again, and return the key and multiplier of its noise.
+
+        Raises SettingsError for another gradient: with the same noise, the difference of the two would have none.
+        """
+        entry = self._replays[self.step]
+        before = (entry["sketch"] ^ self._pad()).view("<f8")
+        if not np.abs(before - sketch).max() <= _ROUNDING[0] + _ROUNDING[1] * np.abs(sketch).max():
+            error = SettingsError(
+                f"step {self.step + 1:,} has another gradient than before the restart, so it cannot use the same "
+                "noise: restore the data and the program, or set privacy.replay=false to count repeated steps again"
+            )
+            error.is_everywhere = True
+            raise error
+        return self._advance(self.content["starts"][entry["start"]]["id"]), float(entry["noise"])
 
     def spend(self, sketch: np.ndarray, noise: float) -> tuple[bytes, bytes]:
         """Make the next step with new noise. Returns its key, and the entry for the journal."""
-        step, start = self.step, len(self.content["secrets"]) - 1
-        attempt = len(self._earlier.get(step, ()))
-        entry = np.array((step, start, noise, sketch.astype("<f8").view("<i8") ^ self._pad(start, attempt)), ENTRY)
-        self.replays = self.replays and not attempt
-        self.history, self.step = self.history_until(step + 1, noise), step + 1
-        return self._key(start, "noise", step, attempt), entry.tobytes()
+        encrypted = sketch.astype("<f8").view("<i8") ^ self._pad()
+        entry = np.array((self.step, len(self.content["starts"]) - 1, noise, encrypted), ENTRY)
+        self._spent[self._start["id"], noise] += 1
+        return self._advance(self._start["id"]), entry.tobytes()
 
-    def history_until(self, stop: int, noise: float) -> Counter[float]:
-        """If the steps before number `stop` are made with this multiplier."""
-        repeated = [self._noises[step] for step in range(self.step, min(stop, next(reversed(self._noises), -1) + 1))]
-        history = self.history + Counter({noise: max(stop - self.step - len(repeated), 0)})
-        if self.replays:
-            return history
-        return history - Counter(repeated) + Counter(_together(before, noise) for before in repeated)
-
-    def _pad(self, start: int, attempt: int) -> np.ndarray:
-        return Keystream(self._key(start, "sketch", self.step, attempt)).words(SKETCH_LENGTH)
+    def _advance(self, start_id: str) -> bytes:
+        key = self._key_of_entry("noise")
+        self.step += 1
+        self._last_start = start_id
+        return key
 
 
-def _together(before: float | None, noise: float) -> float:
-    """The multiplier of one Gaussian mechanism that equals two on the same samples."""
-    return noise if before is None else float((before**-2 + noise**-2) ** -0.5)
+def _spent_in(content: Mapping[str, Any]) -> Counter[tuple[str, float]]:
+    """The steps in privacy.key or in a checkpoint, by their start and multiplier."""
+    if content.get("format") == 1:
+        return Counter({(content["id"], noise): count for noise, count in content["history"]})
+    return Counter({(start_id, noise): count for start_id, noise, count in content.get("spent", ())})

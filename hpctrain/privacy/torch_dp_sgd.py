@@ -7,7 +7,8 @@ weights in one ordinary backward pass, so the average over ranks has the noise o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,8 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.nn.modules.dropout import _DropoutNd
 
+from hpctrain.arrays.global_generators import generators_kept, global_generators, seed_generator
+from hpctrain.arrays.nest import map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
@@ -27,11 +30,14 @@ from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_clipping import ClippedSum
 from hpctrain.privacy.torch_layer_calls import NotLayerwiseError, layer_calls, output_gradients, watch_layers
 from hpctrain.privacy.torch_noise import add_noise, sketch
+from hpctrain.privacy.torch_other_batches import OtherBatches, rounding_of
 
 LossOfBatch = Callable[[Batch], torch.Tensor]
 """Makes a forward pass, and returns the sum of the losses of its samples."""
 
 _NUM_COMPARED = 4  # samples
+_KINK = 0.1  # of the gradient of a sample: rounding may move it across the kink of a ReLU or of a maximum
+_CHECKED_BATCHES = {2, *(10**power for power in range(9))}  # of a start; weights that begin at 0 hide their inputs
 
 
 class WithGradients(torch.autograd.Function):
@@ -68,10 +74,17 @@ class DpSgd:
         self._released: dict[str, torch.Tensor] = {}  # the private gradients that autograd has not delivered yet
         self._buffers: dict[str, torch.Tensor] = {}
         self._num_samples: int | None = None  # of this rank, from `begin_batch` until they are used
-        self._is_layerwise, self._is_checked = True, False
+        self._is_layerwise = True
+        self._is_compared = False
+        self._num_batches = 0  # with several samples on this rank
+        self._refusal = ""  # all ranks raise it before the gradient is used
+        self.is_checking = False  # whether this batch is tested for samples that influence each other
+        self.other_batches = OtherBatches()  # for that test, in a loop
+        self._until_end_of_batch = ExitStack()
 
     def close(self) -> None:
         """Remove the hooks."""
+        self.end_batch()
         while self._handles:
             self._handles.pop().remove()
 
@@ -90,9 +103,20 @@ class DpSgd:
 
     def begin_batch(self, num_samples: int) -> None:
         """This rank has so many samples of the Poisson batch of the next step."""
+        self.end_batch()
         self._num_samples = num_samples
+        self.is_checking = num_samples > 1 and self._num_batches + 1 in _CHECKED_BATCHES
         self._trained()
         self._buffers = self._buffers or {name: buffer.clone() for name, buffer in self._saved_buffers()}
+        # One more sample shifts the random numbers of the others, so these must be secret.
+        self._until_end_of_batch.enter_context(generators_kept())
+        for name in global_generators():
+            seed_generator(name, self._budget.seed(self._budget.ledger.step, name, self._world.rank))
+
+    def end_batch(self) -> None:
+        """Restore the generators: in a checkpoint, their state would reveal their seed and the number of samples."""
+        self.other_batches.stop()
+        self._until_end_of_batch.close()
 
     def _saved_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         for prefix, layer in self._layers:
@@ -133,13 +157,17 @@ class DpSgd:
         if num_given != (number or has_filler):
             raise ModelError("with privacy, the first axis of the losses must have exactly the samples of the loader")
         self._check_layers()
+        self._num_batches += number > 1
         return number
 
     def backward(self, micro_batches: Sequence[Batch], loss_of: LossOfBatch) -> Any:
         """Make the passes of a step, for any model. Returns the sum of this rank's losses."""
         self._use_batch(sum(map(len, micro_batches)))
+        micro_batches = [batch for batch in micro_batches if len(batch)]
+        if self.is_checking:
+            self._check_alone(micro_batches, loss_of)
         clipped = self._new_sum()
-        total = sum(self._add(clipped, batch, loss_of) for batch in micro_batches if len(batch))
+        total = sum(self._add(clipped, batch, loss_of) for batch in micro_batches)
         gradients = self._release(clipped)
         _with_gradients(clipped.flat.new_zeros(()), lambda _: gradients, clipped.of_weight).backward()
         return total
@@ -147,8 +175,10 @@ class DpSgd:
     def _add(self, clipped: ClippedSum, batch: Batch, loss_of: LossOfBatch) -> Any:
         if self._is_layerwise and len(batch) > 1:
             try:
-                if not self._is_checked:
+                if self.is_checking or not self._is_compared:
+                    # In two sizes, because another axis may be as long as one of them.
                     self._compare(batch.split(-(-len(batch) // _NUM_COMPARED))[0], loss_of)
+                    self._compare(batch, loss_of)
                 return self._add_together(clipped, batch, loss_of)
             except NotLayerwiseError as obstacle:
                 self._is_layerwise = False
@@ -163,37 +193,69 @@ class DpSgd:
     def _add_singly(self, clipped: ClippedSum, batch: Batch, loss_of: LossOfBatch) -> Any:
         total: Any = 0.0
         for sample in batch.split(len(batch)):
-            loss = loss_of(sample)
+            loss = loss_of(_copy(sample))
             if not loss.requires_grad:
                 raise ModelError("the loss does not depend on the weights of the model: look for detach() or argmax()")
-            if not self._is_checked:
+            if not self._is_compared:
                 with suppress(NotLayerwiseError):
                     layer_calls(loss, {}, 1)  # refuses reentrant checkpoints
             clipped.add_sample(loss)
             total += loss.detach()
         return total
 
+    def _check_alone(self, micro_batches: Sequence[Batch], loss_of: LossOfBatch) -> None:
+        """Refuse the influences that remain if each sample is computed alone."""
+
+        def loss_alone(sample: Batch) -> torch.Tensor:
+            with self._trial():
+                return loss_of(_copy(sample)).detach()
+
+        samples = [sample for batch in micro_batches for sample in batch.split(len(batch))]
+        losses = torch.stack([loss_alone(sample) for sample in samples])
+        self._check_loop(losses)
+        if (loss_alone(samples[0]) - losses[0]).abs() > rounding_of(losses) * losses.abs().mean():
+            self._refusal = (
+                "with privacy, the loss of a sample must not depend on those that were computed before: keep no "
+                "running statistics in the model or the task, and draw random numbers from the global generators"
+            )
+
+    def _check_loop(self, losses: torch.Tensor) -> None:
+        if self.other_batches.would_change(losses, self.model.buffers()):
+            self._refusal = (
+                "the loss of a sample depends on other samples of its batch, which cannot be private: in collate_fn, "
+                "the loop, the model and the loss, use no statistics of the batch, mix no samples, and mask the padding"
+            )
+
     def _compare(self, batch: Batch, loss_of: LossOfBatch) -> None:
         """Raise NotLayerwiseError unless samples have the same gradients together as alone."""
         together, alone = self._new_sum(), self._new_sum()
-        with self._without_dropout():
-            losses = self._add_together(together, batch, loss_of), self._add_singly(alone, batch, loss_of)
-        self._is_checked = True
-        rounding = 3e-2 if torch.is_autocast_enabled(alone.flat.device.type) else 5e-3 if alone.flat.is_cuda else 1e-4
-        pairs = losses, (together.flat, alone.flat)
-        if any(torch.dist(one, other) > rounding * torch.linalg.vector_norm(other) for one, other in pairs):
+        with self._trial():
+            loss = self._add_together(together, _copy(batch), loss_of)
+            loss_alone = self._add_singly(alone, batch, loss_of)
+        self._is_compared = True
+        if loss.isfinite() and not loss_alone.isfinite():
+            self._refusal = (
+                "the loss of a sample depends on other samples of its batch, and is not finite without them: with "
+                "privacy, replace statistics of the batch, such as x.std(0), by public constants"
+            )
+        rounding, norm = rounding_of(alone.flat), torch.linalg.vector_norm(alone.flat)
+        slack = _KINK * norm.clamp(max=self._budget.settings.clip_norm)
+        has_same_loss = torch.dist(loss, loss_alone) <= rounding * loss_alone.abs()
+        if not (has_same_loss and torch.dist(together.flat, alone.flat) <= rounding * norm + slack):
             raise NotLayerwiseError(
                 "its gradient depends on the rest of the batch, or on random numbers. A loss that compares samples, "
                 "such as a contrastive one, then has nothing to compare"
             )
 
     @contextmanager
-    def _without_dropout(self) -> Iterator[None]:
+    def _trial(self) -> Iterator[None]:
+        """Context of passes without dropout that use up no random numbers: a restart checks other steps."""
         layers = [layer for _, layer in self._layers if isinstance(layer, _DropoutNd) and layer.training]
         for layer in layers:
             layer.eval()
         try:
-            yield
+            with generators_kept():
+                yield
         finally:
             for layer in layers:
                 layer.train()
@@ -213,12 +275,12 @@ class DpSgd:
         clipped = self._new_sum()
         try:
             if number := self._use_batch(len(losses), has_filler=True):
+                self._check_loop(losses)
                 calls = layer_calls(losses, self._trained(), number)
-                for half in () if self._is_checked or number == 1 else (0, 1):
+                for half in (0, 1) if self.is_checking else ():
                     of_half = output_gradients(losses[half::2].sum(), calls, retain_graph=True)
                     if any((gradient[1 - half :: 2].abs() > 0).any() for _, gradient in of_half):
                         raise NotLayerwiseError("the loss of a sample depends on other samples")
-                self._is_checked |= number > 1
                 clipped.add_batch(output_gradients(losses.sum(), calls))
         except NotLayerwiseError as obstacle:
             raise ModelError(
@@ -230,14 +292,18 @@ class DpSgd:
     def _release(self, clipped: ClippedSum) -> list[torch.Tensor]:
         """This rank's gradients, whose mean over ranks is the noisy sum over the expected number of samples."""
         world, budget, flat = self._world, self._budget, clipped.flat
-        changed = [name for name, now in self._saved_buffers() if not now.equal(self._buffers.get(name, now[None]))]
+        for name, buffer in self._saved_buffers():
+            if name not in self._buffers or not buffer.equal(self._buffers[name]):
+                self._refusal = (
+                    f"training has changed the buffer {name}, which would be saved without noise: with privacy, keep "
+                    "it constant"
+                )
         with torch.autocast(flat.device.type, enabled=False):
-            sums = world.all_reduce(np.append(sketch(flat) / budget.settings.clip_norm, len(changed)), Op.SUM)
+            sums = world.all_reduce(np.append(sketch(flat) / budget.settings.clip_norm, bool(self._refusal)), Op.SUM)
         if sums[-1]:
-            raise ModelError(
-                f"training has changed the buffer {max(world.comm.gather_objects(changed))[0]}, which would be saved "
-                "without noise: with privacy, keep it constant"
-            )
+            refusal = ModelError(max(world.comm.gather_objects(self._refusal)))
+            refusal.is_everywhere = True
+            raise refusal
         if not np.isfinite(sums).all():
             error = NonFiniteLossError(
                 f"the gradient of a sample is not finite in step {budget.ledger.step + 1}: check the data, or try a "
@@ -252,6 +318,12 @@ class DpSgd:
         gradients = {name: clipped.of_weight[weight].to(weight.dtype) for weight, name in self._trained().items()}
         self._released = gradients  # which also keeps autograd from adding others to them in place
         return [*gradients.values()]
+
+
+def _copy(batch: Batch) -> Batch:
+    """The model or the task may change a batch in place, and checks compute it several times."""
+    inputs, targets = map_arrays((batch.inputs, batch.targets), lambda x: x.clone(), lambda x: hasattr(x, "clone"))
+    return replace(batch, inputs=inputs, targets=targets)
 
 
 def _with_gradients(value: torch.Tensor, compute: Callable[[torch.Tensor], Any], weights: Any) -> Any:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 
 from hpctrain.errors import ModelError, SettingsError
@@ -15,11 +17,17 @@ from hpctrain.parallel.registry import distributed_models
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
 from hpctrain.run.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
-from hpctrain.run.stateful import global_generators, seed_generator
+from hpctrain.run.torch_checksum import checksum
+from hpctrain.run.torch_private_start import start_dp_sgd
+from hpctrain.run.torch_reader import SampleRequest
+from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
     from hpctrain.run.script_loop import ScriptLoop
+
+ReadRows = Callable[[list[np.ndarray], int], list[Any]]
+"""Reads new batches, each of some rows of the current one. With 0, they get the same random numbers."""
 
 
 class PrivateLoop:
@@ -30,7 +38,6 @@ class PrivateLoop:
         self._dp_sgd: DpSgd | None = None
         self._dataset: Any = None
         self._last_step = budget.ledger.step  # at the last `run.step`
-        self._generators: dict[str, Any] = {}  # their states before the batch
         self._shape: torch.Size | None = None  # of the losses of a sample
 
     def source(self, plain: BatchSource, dataset: Any) -> BatchSource:
@@ -43,16 +50,24 @@ class PrivateLoop:
         self.budget.set_sampling(plain.num_samples, plain.batch_size)
         return PoissonSource(plain, self)
 
-    def begin_batch(self, step: int, num_samples: int) -> None:
+    def begin_pass(self) -> None:
+        """Call it before samples are drawn. Raises ModelError."""
+        synchronizers = self._loop.synchronizers()
+        if self._dp_sgd or not synchronizers:
+            return
+        models = [model for model, one in distributed_models() if one in synchronizers]
+        if len(models) != 1 or not isinstance(models[0], torch.nn.Module):
+            raise ModelError("privacy needs one distributed torch module: put several into a torch.nn.ModuleList")
+        self._dp_sgd = start_dp_sgd(self._loop.run, self.budget, models[0])
+
+    def begin_batch(self, step: int, batch: LoadedBatch, read_rows: ReadRows) -> None:
         """The loop gets that of this step. Raises SettingsError and ModelError."""
-        run, ledger = self._loop.run, self.budget.ledger
+        ledger = self.budget.ledger
         if step != ledger.step:
             raise ModelError(
                 "with privacy, each batch of a shuffled loader needs a backward pass, also a filler: skip none, and "
                 "give loaders for evaluations shuffle=False"
             )
-        if self._dp_sgd is None and (synchronizers := self._loop.synchronizers()):
-            self._dp_sgd = self._attach({*synchronizers})
         if self._dp_sgd is None:
             return  # the script only looks at a batch
         if not self.budget.total_steps and (total := self._loop.info().total_steps):
@@ -61,18 +76,9 @@ class PrivateLoop:
             if model is self._dp_sgd.model and synchronizer.privacy is not self._dp_sgd:
                 _check_settings(synchronizer)
                 synchronizer.privacy = self._dp_sgd
-        self._dp_sgd.begin_batch(num_samples)
-        # One more sample shifts the dropout masks of the others, and the state in a checkpoint counts the samples.
-        for name, generator in global_generators().items():
-            if name in ("torch", "cuda"):
-                self._generators.setdefault(name, generator.get())
-                seed_generator(name, int.from_bytes(ledger.key_of_step(step, name, run.world.rank)[:7]))
-
-    def _attach(self, synchronizers: set[Synchronizer]) -> DpSgd:
-        run, models = self._loop.run, [model for model, one in distributed_models() if one in synchronizers]
-        if len(models) != 1 or not isinstance(models[0], torch.nn.Module):
-            raise ModelError("privacy needs one distributed torch module: put several into a torch.nn.ModuleList")
-        return DpSgd(models[0], self.budget, run.world, run.note)
+        self._dp_sgd.begin_batch(batch.num_samples)
+        if self._dp_sgd.is_checking:
+            self._dp_sgd.other_batches.start(batch.data, _other_batches(batch, read_rows))
 
     def mean(self, mean: torch.Tensor, values: torch.Tensor, *, has_weights: bool) -> torch.Tensor:
         """The result of `Run.mean`, with the private gradient. Raises ModelError."""
@@ -110,13 +116,11 @@ class PrivateLoop:
 
     def restore_generators(self) -> None:
         """Their secret seeds must not reach a checkpoint."""
-        while self._generators:
-            name, state = self._generators.popitem()
-            global_generators()[name].set(state)
+        if self._dp_sgd:
+            self._dp_sgd.end_batch()
 
     def close(self) -> None:
         """The model is an ordinary one again."""
-        self.restore_generators()
         if self._dp_sgd:
             self._dp_sgd.close()
         for _, synchronizer in distributed_models():
@@ -129,6 +133,37 @@ def _check_settings(synchronizer: Synchronizer) -> None:
         raise SettingsError("privacy needs exact sums of gradients: call distribute() without a Plan or a precision")
     if problems := check_private_loop(synchronizer.settings):
         raise settings_error([problem.text for problem in problems])
+
+
+def _other_batches(batch: LoadedBatch, read_rows: ReadRows) -> list[tuple[Any, slice]]:
+    """Batches that keep some rows of this one, and have copies of a kept row in all others; with the kept rows.
+
+    One half lacks the largest value of the batch, and one has its longest sample, and so its padding.
+    """
+    length = batch.num_samples
+    kept_rows = [slice(0, 1), slice(0, length // 2), slice(length // 2, length)]
+
+    def rows(kept: slice) -> np.ndarray:
+        return np.arange(length).clip(kept.start, kept.stop - 1)
+
+    def selected(kept: slice) -> Any:
+        return each_tensor(batch.data, lambda x: x[rows(kept)] if x.shape[:1] == (length,) else x.clone())
+
+    def shapes(data: Any) -> list[torch.Size]:
+        return [tensor.shape for tensor in tensors_in(data)]
+
+    pairs = [np.array([0, row]) for row in range(length)]
+    again, *of_pairs = map(checksum, read_rows([np.arange(length), *pairs, *map(np.flip, pairs[1:])], 1))
+    forward, backward = of_pairs[1 : len(pairs)], of_pairs[len(pairs) :]
+    if any(one == other != of_pairs[0] for one, other in zip(forward, backward, strict=True)):
+        return [(selected(kept), kept) for kept in kept_rows]  # collate_fn sorts, which would move the kept rows
+    is_random = again != checksum(batch.data)
+    others = []
+    for data, kept in zip(read_rows([*map(rows, kept_rows)], 0), kept_rows, strict=True):
+        if is_random and (kept.start or shapes(data) != shapes(batch.data)):  # the kept rows got other random numbers
+            data = selected(kept)
+        others.append((data, kept))
+    return others
 
 
 @dataclass(frozen=True)
@@ -151,9 +186,23 @@ class PoissonSource:
 
     def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
         """Those of the next steps."""
-        budget = self.loop.budget
-        first = budget.ledger.step
-        drawing = replace(self.plain, draw=lambda _, number: budget.sample(first + number - start))
-        for step, batch in enumerate(drawing.batches(epoch, replica, start, state), first):
-            self.loop.begin_batch(step, batch.num_samples)
-            yield replace(batch, global_size=budget.batch_size)
+        self.loop.begin_pass()
+        budget, reader = self.loop.budget, self.plain.reader
+        steps = range(budget.ledger.step, budget.ledger.step + self.length - start)
+
+        def request(step: int) -> SampleRequest:
+            ids = replica.part(budget.sample(step))
+            filler = np.zeros(1, np.int64)
+            return SampleRequest([ids if len(ids) else filler], budget.seed(step, "draws"))
+
+        def read_rows(step: int, ids: np.ndarray, rows: list[np.ndarray], variant: int) -> list[Any]:
+            # Not `read_here`: a data set may only work in its workers.
+            key = budget.seed(step, "draws")
+            (batches,) = reader.read([SampleRequest([ids[part] for part in rows], key + variant)])
+            return batches
+
+        for step, (data,) in zip(steps, reader.read(map(request, steps)), strict=True):
+            ids = replica.part(budget.sample(step))
+            batch = LoadedBatch(data, len(ids), budget.batch_size, step == steps[-1])
+            self.loop.begin_batch(step, batch, partial(read_rows, step, ids))
+            yield batch

@@ -44,6 +44,8 @@ def train_step(
         step = StepPasses(engine, plan, batch)
         with engine.computing(step.micro_batches, trains=True):
             step.compute_gradients(synchronizer, timer.passes.timed)
+        if synchronizer.privacy:
+            synchronizer.privacy.end_batch()
     with timer.section("optimizer"):
         gradient, norm = synchronizer.average(), synchronizer.norm_for_step()
         # The only wait for a GPU. It comes before the update, which cannot be undone, and which then hides the reports.

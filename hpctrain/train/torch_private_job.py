@@ -2,31 +2,83 @@
 
 from __future__ import annotations
 
-from hpctrain.errors import DataError
+from typing import Any
+
+from hpctrain.data.order import Indices
+from hpctrain.errors import DataError, SettingsError
+from hpctrain.job.privacy_rules import INCLUDED_SOURCES
+from hpctrain.job.settings import Job
 from hpctrain.privacy.budget import PrivacyBudget
-from hpctrain.privacy.torch_dp_sgd import DpSgd
+from hpctrain.run.torch_private_start import start_dp_sgd
 from hpctrain.train.resume import check_data
 from hpctrain.train.tasks.torch_task_stream import TaskStream
+from hpctrain.train.torch_private_records import check_records, is_held_out
 from hpctrain.train.trainer import Trainer
 
 
-def make_private(trainer: Trainer, budget: PrivacyBudget, *, changed: str) -> None:
-    """`changed`: the setting data.changed. All ranks; raises InputError on all."""
+def make_private(trainer: Trainer, budget: PrivacyBudget, job: Job) -> None:
+    """All ranks; raises InputError on all. It writes no file."""
     run, data = trainer.run, trainer.data
     if isinstance(data.train, TaskStream):
         raise DataError("privacy draws samples by their numbers, so it needs a map-style data set, not a stream")
+    if not job.task.factory and job.data.source not in INCLUDED_SOURCES:
+        check_records(data, job.data.source, job.predicts, run.session.world.ranks)
+        if is_held_out(data) and not job.privacy.public_holdout:
+            _omit_evaluations(trainer)
     budget.set_sampling(len(data.train), trainer.batch_size)
-    if changed == "refuse":
+    has_same_data = job.data.changed == "refuse"
+    if has_same_data:
         check_data(budget.ledger.content["fingerprint"], data.fingerprint)
     budget.ledger.content["fingerprint"] = {**data.fingerprint}
     trainer.state = {**trainer.state, "data": {}}  # the fingerprint has sums of single samples
-    loader = trainer.train_loader
-    loader.draw = lambda epoch, index: budget.sample(epoch * loader.batches_per_epoch + index)
-    dp_sgd = trainer.synchronizer.privacy = DpSgd(trainer.engine.module, budget, run.world, run.note)
+
+    # Built-in models key all random numbers by the row of a sample. That of an image depends on the classes of others.
+    needs_secret_key = job.has_own_model or job.data.source == "images"
+
+    def draw(epoch: int, index: int) -> tuple[Indices, int]:
+        step = epoch * trainer.train_loader.batches_per_epoch + index
+        return budget.sample(step), budget.seed(step, "draws") if needs_secret_key else epoch
+
+    trainer.train_loader.draw = draw
+    dp_sgd = trainer.synchronizer.privacy = start_dp_sgd(
+        run,
+        budget,
+        trainer.engine.module,
+        _settings_of_gradients(job),
+        has_user_code=bool(job.task.factory or job.model.factory),
+        has_same_data=has_same_data,
+    )
     run.at_end(dp_sgd.close)
     run.at_end(lambda: setattr(trainer.synchronizer, "privacy", None))
     budget.plan(trainer.total_steps)
     run.note(
-        "privacy: training metrics and notes on the data are withheld. Not protected: the test data, the number of "
-        "samples, and the names of classes and categories"
+        "privacy: training metrics and notes on the data are withheld. Not protected: data that are evaluated, the "
+        "number of samples, and the names of columns, classes and categories"
     )
+    if job.training.initial_weights:
+        run.note(
+            "privacy: epsilon does not cover training.initial_weights: if they were trained on the same records, add "
+            "the epsilon and the delta of that run"
+        )
+
+
+def _omit_evaluations(trainer: Trainer) -> None:
+    advice = "give public data as data.test_path, or set privacy.public_holdout=true if they need no protection"
+    steered = {
+        "checkpoint.keep_best": trainer.best,
+        "training.early_stopping": trainer.training.early_stopping,
+        "schedule.name=plateau": trainer.schedule.name == "plateau",
+    }
+    for name, is_used in steered.items():
+        if is_used:
+            raise SettingsError(f"{name} needs exact metrics of held-out records, which are private: {advice}")
+    trainer.test_loader = lambda _: None
+    trainer.run.note(f"privacy: the records of data.test_fraction are neither learned nor evaluated: {advice}")
+
+
+def _settings_of_gradients(job: Job) -> dict[str, Any]:
+    settings = job.model_dump(exclude={"run", "checkpoint", "privacy"})
+    del settings["data"]["changed"]
+    if job.schedule.name == "constant" and not job.task.factory:  # a longer run begins with the same steps
+        del settings["training"]["epochs"], settings["training"]["max_steps"]
+    return settings

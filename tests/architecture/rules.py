@@ -101,6 +101,7 @@ ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     *("__init__", "plan", "submit", "train.__main__", "train.run", "run_dir.continued_job"),  # start or describe one
+    "train.torch_private_job",  # every setting may change a step that is replayed
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
     *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings

@@ -169,11 +169,11 @@ def test_a_task_is_not_divided_by_the_weights_of_its_batch(group, folder, batch_
         *map(
             slow, ["digits_rnn", "digits_gan", "digits_denoising", "burgers_unet data.grid=[16,16] parallel.domain=1"]
         ),
-        slow("stdlib_gpt data.source=text data.path=TEXT data.context=6 model.width=16 model.layers=1"),
+        slow("stdlib_gpt data.test_fraction=0 data.context=6 model.width=16 model.layers=1"),
     ],
 )
-def test_a_job_equals_that_of_one_rank(group, folder, on_ranks, repository, text, capsys, settings):
-    name, *own = settings.replace("TEXT", str(text)).split()
+def test_a_job_equals_that_of_one_rank(group, folder, on_ranks, repository, capsys, settings):
+    name, *own = settings.split()
     own += [*FIXED, "training.max_steps=3", "training.batch_size=12", "training.dtype=float64"]
     file = repository / "jobs" / f"{name}.toml"
     summary, weights = job(folder / "all", *own, file=file)

@@ -76,9 +76,11 @@ def read_encrypted_index(options: int, content: bytes, folder: Path) -> None:
 
 
 def ledgers(folder: Path):
-    ledger = Ledger(None, {"id": "1", "next_step": 1, "history": [[1.5, 1]], "sampling": [100, 10]}, "key")
+    ledger = Ledger(None, {"format": 1, "id": "1", "next_step": 1, "history": [[1.5, 1]], "sampling": [100, 10]}, "key")
     entries = np.frombuffer(b"".join(ledger.spend(np.ones(4), 1.5)[1] for _ in range(3)), ENTRY)
-    yield 0, json.dumps({**ledger.content, "journal": entries[["step", "start", "noise"]].tolist()}).encode()
+    content = {**ledger.content, "journal": entries[["step", "start", "noise"]].tolist()}
+    yield 0, json.dumps(content).encode()
+    yield 0, json.dumps({**content, "format": 1, "first_step": 1, "history": [[1.5, 1]]}).encode()
 
 
 def read_ledger(options: int, content: bytes, folder: Path) -> None:
@@ -91,11 +93,12 @@ def read_ledger(options: int, content: bytes, folder: Path) -> None:
     num_samples, batch_size = ledger.content["sampling"] or (1, 0)
     assert 0 <= batch_size / num_samples <= 1
     assert isinstance(ledger.content["fingerprint"], dict)
-    assert ledger.is_new or ledger.history.total() >= found[1]["step"].max() + 1, "steps are not counted"
+    assert ledger.is_new or ledger.history.total() >= len({*found[1]["step"]}), "steps are not counted"
+    ledger.set_program("", "", may_replay=options == 3)
     assert len(ledger.key_of_step(ledger.step)) == 32
     for _ in range(2):
-        ledger.replay(np.ones(4)) or ledger.spend(np.ones(4), 1.0)
-    assert all(noise > 0 and count > 0 for noise, count in ledger.state()["history"])
+        ledger.replay(np.ones(4)) if ledger.step < ledger.first_new_step else ledger.spend(np.ones(4), 1.0)
+    assert all(noise > 0 and count > 0 for _, noise, count in ledger.state()["spent"])
 
 
 TARGETS = (

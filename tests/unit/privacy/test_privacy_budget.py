@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import shutil
 from pathlib import Path
 
@@ -10,23 +11,24 @@ import numpy as np
 import pytest
 
 from hpctrain.errors import DataError, SettingsError
+from hpctrain.job import privacy_rules
+from hpctrain.job.describe import sections
 from hpctrain.job.load import load_job
 from hpctrain.job.settings import Privacy
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.privacy.accountant import Accountant
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.keystream import derive_key, poisson_sample
-from hpctrain.privacy.ledger import LedgerFiles
-
-FORMAT_1 = Path(__file__).with_name("ledger_format_1")
+from hpctrain.privacy.ledger import ENTRY, LedgerFiles
 
 
-def start(folder, state=None, total=10, **settings):
+def start(folder, state=None, total=10, program="first", weights="initial", **settings):
     folder.mkdir(exist_ok=True)
     files, ranks = LedgerFiles(folder / "privacy.key", folder / "privacy.steps"), RankGroup(0, 1, lambda x: [x])
     saved = state and json.loads(json.dumps({"privacy": state}))
     budget = PrivacyBudget(Privacy(**settings or {"noise": 1.5}), files, saved, ranks, print, continues=True)
     budget.set_sampling(500, 20)
+    budget.set_program(program, weights, may_replay=True)
     budget.plan(total)
     return budget
 
@@ -71,13 +73,60 @@ def test_repeated_steps_replay_and_cost_nothing(tmp_path):
     assert steps(start(tmp_path), 8) == early + lost + later
 
 
-def test_another_gradient_gets_other_noise_and_is_counted(tmp_path):
-    lost, second = steps(start(tmp_path), 4), start(tmp_path)
-    again = steps(second, 1) + steps(second, 4, 1.01)
-    assert [ids for ids, _ in again[:4]] == [ids for ids, _ in lost]
-    assert len({key for _, key in lost + again}) == 8
-    assert sorted(second.ledger.history.items()) == [(pytest.approx(1.5 / 2**0.5), 3), (1.5, 2)]
-    assert start(tmp_path, second.state()).ledger.history == second.ledger.history
+@pytest.mark.parametrize("gradient", [1.0, 2.0])
+@pytest.mark.parametrize("change", [{"program": "other"}, {"weights": "other"}, {"noise": 1.5, "replay": False}])
+def test_after_a_change_steps_count_again_whatever_their_gradient(tmp_path, change, gradient):
+    lost = steps(start(tmp_path), 4)
+    again = steps(second := start(tmp_path, **change), 5, gradient)
+    assert len({key for _, key in lost + again}) == len({tuple(ids) for ids, _ in lost + again}) == 9
+    assert second.ledger.history == {1.5: 9}
+
+
+def test_a_start_without_a_new_step_changes_no_file(tmp_path):
+    start(tmp_path).state()
+    assert not [*tmp_path.iterdir()]
+    steps(start(tmp_path), 4)
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    start(tmp_path, program="other").state()
+    with pytest.raises(SettingsError, match="step 1 has another gradient"):
+        steps(start(tmp_path), 1, 1.01)
+    with pytest.raises(SettingsError, match="too small"):
+        start(tmp_path, epsilon=0.01)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_lost_steps_with_a_test_key_are_not_forgotten(tmp_path):
+    steps(start(tmp_path, noise=1.5, test_key="known"), 1)
+    assert start(tmp_path).summary()["has_test_key"]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_noise_counts_once_after_kills_roll_backs_branches_copies_and_restores(tmp_path, seed):
+    draw = random.Random(seed)
+    first = start(tmp_path / "first")
+    ((_, key),) = steps(first, 1)
+    known = {tmp_path / "first": {key}}  # the keys of the noise that each directory must count
+    checkpoints = [(first.state(), key, {key})]  # the last key stands for the weights
+    gradients = {}
+    for number in range(30):
+        folder, move = draw.choice([*known]), draw.choice(["stay"] * 4 + ["copy", "without the ledger"])
+        if move == "copy":
+            shutil.copytree(folder, tmp_path / str(number))
+        if move != "stay":
+            known[tmp_path / str(number)] = known[folder] if move == "copy" else set()
+            folder = tmp_path / str(number)
+        (state, key, counted), program = draw.choice(checkpoints), draw.choice(["first", "first", "other"])
+        budget = start(folder, state, 500, program)
+        counted = counted | known[folder]
+        for _ in range(draw.randrange(5)):
+            gradient = random.Random(key + program).random()
+            ((_, key),) = steps(budget, 1, gradient)
+            assert gradients.setdefault(key, gradient) == gradient
+            if key not in counted:
+                known[folder] = counted = counted | {key}
+            assert budget.summary()["steps"] == len(counted)
+            if draw.random() < 0.2:
+                checkpoints.append((budget.state(), key, counted))
 
 
 def test_copies_of_a_run_share_the_past_but_no_new_noise(tmp_path):
@@ -102,17 +151,30 @@ def test_a_budget_composes_or_is_refused(tmp_path):
     with pytest.raises(SettingsError, match="too small for 10 further steps"):
         start(tmp_path, longer.state(), 30, epsilon=1.0)
     with pytest.raises(SettingsError, match="too small for 20 further steps"):
-        steps(start(tmp_path, None, 20, epsilon=1.0), 1, gradient=2.0)
+        start(tmp_path, None, 20, "other", epsilon=1.0)
     with pytest.raises(SettingsError, match="the run is private"):
         start(tmp_path, longer.state(), noise=0.0)
     with pytest.raises(SettingsError, match="for 500 samples in batches of 20, not for 499"):
         longer.set_sampling(499, 20)
 
 
-def test_a_stored_ledger_replays_and_a_damaged_one_is_refused(tmp_path):
-    shutil.copytree(FORMAT_1, tmp_path, dirs_exist_ok=True)
+def test_a_step_that_format_1_has_repeated_counts_with_less_noise(tmp_path):
+    shutil.copytree(Path(__file__).with_name("ledger_format_1"), tmp_path, dirs_exist_ok=True)
+    state, _ = json.loads((tmp_path / "expected.json").read_text())
+    journal = (tmp_path / "privacy.steps").read_bytes()
+    (tmp_path / "privacy.steps").write_bytes(journal + journal[-ENTRY.itemsize :])
+    steps(start(tmp_path, state), 1)
+    assert sorted(start(tmp_path, state).ledger.history.items()) == [(pytest.approx(1.5 / 2**0.5), 1), (1.5, 4)]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_stored_ledger_replays_and_a_damaged_one_is_refused(tmp_path, version):
+    shutil.copytree(Path(__file__).with_name(f"ledger_format_{version}"), tmp_path, dirs_exist_ok=True)
     state, lost = json.loads((tmp_path / "expected.json").read_text())
-    assert steps(start(tmp_path, state), 2) == lost
+    made = steps(start(tmp_path, state), 3)
+    assert made[:2] == lost
+    assert steps(again := start(tmp_path, state), 3) == made
+    assert again.ledger.history == {1.5: 5}
     (tmp_path / "privacy.steps").write_bytes(b"x" * 200)
     with pytest.raises(DataError, match="is damaged"):
         start(tmp_path, state)
@@ -122,12 +184,27 @@ def test_a_stored_ledger_replays_and_a_damaged_one_is_refused(tmp_path):
     "setting",
     [
         *("data.normalize=standard", "data.missing=impute", "model.engine=numpy", "training.on_nan=skip"),
+        *("data.missing=drop", "data.source=text", "data.labelled=true model.kind=autoencoder"),
+        *("data.packing=true task.kind=causal_lm", "data.packing=auto task.kind=causal_lm data.source=text"),
+        "run.forecast=true task.kind=causal_lm",
         *("parallel.strategy=gossip", "parallel.compression=int8", "parallel.tensor=2", "parallel.shard=parameters"),
     ],
 )
 def test_what_cannot_be_private_is_refused(setting):
     with pytest.raises(SettingsError, match=rf"{setting.partition('=')[0]}=\S+ cannot be combined with privacy"):
-        load_job(None, ["privacy.noise=1", setting])
+        load_job(None, ["privacy.noise=1", *setting.split()])
+
+
+def test_every_setting_is_classified_once():
+    names = {f"{section}.{key}" for section, kind in sections().items() for key in kind.model_fields}
+    unclassified = names - (privacy_rules.SAFE ^ privacy_rules.RESTRICTED.keys())
+    assert not unclassified, "say in job/privacy_rules.py whether these are safe with privacy"
+
+
+def test_a_setting_that_is_not_classified_is_refused(monkeypatch):
+    monkeypatch.setattr(privacy_rules, "SAFE", privacy_rules.SAFE - {"training.ema"})
+    with pytest.raises(SettingsError, match="it is not known to be safe"):
+        load_job(None, ["privacy.noise=1", "training.ema=0.5"])
 
 
 def test_a_clipping_norm_alone_is_refused():
