@@ -146,10 +146,11 @@ class Loader:
         is_shuffled = self._shuffle and not self.draw
         order = epoch_order(length, self._seed, number, self._order) if is_shuffled else RowRange(0, length)
         for index in range(self.batches_per_epoch)[start:stop]:
+            key = number
             if self.draw:
-                order = self.draw(number, index)
+                order, key = self.draw(number, index)
             batch = range(len(order)) if self.draw else batch_of(length, self.batch_size, index)
-            yield BatchPlace(self._mine(order, batch, share(len(batch))), len(batch), number, index)
+            yield BatchPlace(self._mine(order, batch, share(len(batch))), len(batch), key, index)
 
     def _evaluation(self, batch_size: int) -> Iterator[BatchPlace]:
         length = len(self._dataset)

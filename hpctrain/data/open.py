@@ -55,6 +55,7 @@ class OpenedData:
         report: messages for the user, one per line: missing values, removed samples, slow formats.
         preparation: the content of preparation.npz; see `preparation_file`.
         fingerprint: of the training samples; see `hpctrain.data.fingerprint`.
+        has_test_source: whether the test samples are stored apart, and not held out.
     """
 
     train: Dataset
@@ -63,6 +64,7 @@ class OpenedData:
     report: tuple[str, ...]
     preparation: Mapping[str, np.ndarray] = field(default_factory=dict)
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
+    has_test_source: bool = False
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -136,7 +138,8 @@ def open_data(
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
-    return OpenedData(train_set, test_set, summary, report, arrays, fingerprint(main.share, train_rows, prepare, ranks))
+    of_samples = fingerprint(main.share, train_rows, prepare, ranks)
+    return OpenedData(train_set, test_set, summary, report, arrays, of_samples, has_test_source=bool(tests))
 
 
 def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "auto") -> tuple[int, ...]:

@@ -31,8 +31,11 @@ SampleOrder = Literal["auto", "sorted"]
 Indices = np.ndarray
 """Numbers of samples, rows or columns, from 0: (n,) int64."""
 
-DrawBatch = Callable[[int, int], Indices]
-"""The ids of a global batch, of any length, by its epoch and its index in that: in place of a piece of an order."""
+DrawBatch = Callable[[int, int], tuple[Indices, int]]
+"""From the epoch and the index of a global batch to its ids, of any length, and the key of its random numbers.
+
+They take the place of the epoch and of a piece of an order.
+"""
 
 
 class Purpose(IntEnum):

@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
 
-import numpy as np
-
-from hpctrain.data.order import DrawBatch, SampleOrder, batch_of, epoch_order, ids_at, num_batches
+from hpctrain.data.order import SampleOrder, batch_of, epoch_order, ids_at, num_batches
 from hpctrain.data.rows import RowRange
 
 if TYPE_CHECKING:
@@ -82,7 +80,6 @@ class IndexedSource:
     shuffle: bool
     drop_last: bool
     order: SampleOrder = "auto"
-    draw: DrawBatch | None = None
 
     @property
     def description(self) -> str:
@@ -100,15 +97,12 @@ class IndexedSource:
         from hpctrain.run.torch_reader import SampleRequest
 
         length, numbers = self.num_samples, range(start, self.length)
-        is_shuffled = self.shuffle and not self.draw
-        order = epoch_order(length, self.seed, epoch, self.order) if is_shuffled else RowRange(0, length)
+        order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
 
         def part(number: int) -> tuple[SampleRequest, int, int]:
-            ids = self.draw(epoch, number) if self.draw else order
-            batch = range(len(ids)) if self.draw else batch_of(length, self.batch_size, number)
+            batch = batch_of(length, self.batch_size, number)
             own = replica.part(batch)
-            read = ids_at(ids, own or batch[:1]) if batch else np.zeros(1, np.int64)
-            return SampleRequest([read], epoch), len(own), len(batch)
+            return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch)
 
         ahead, current = tee(map(part, numbers))  # workers read ahead
         results = self.reader.read(request for request, _, _ in ahead)

@@ -73,7 +73,7 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private
 
-        make_private(trainer, run.privacy, changed=job.data.changed)
+        make_private(trainer, run.privacy, job)
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")

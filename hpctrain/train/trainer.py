@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Any
 
@@ -311,6 +311,8 @@ class Trainer:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if self.plan.execution_mode.together else None)
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
+        if run.privacy:  # its epoch was a secret key
+            batch = replace(batch, epoch=self.epoch)
         if agreed.is_finite:
             self._num_skipped = 0
             if self.average:
