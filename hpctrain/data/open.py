@@ -57,6 +57,7 @@ class OpenedData:
         preparation: the content of preparation.npz; see `preparation_file`.
         fingerprint: of the training samples; see `hpctrain.data.fingerprint`.
         test_fingerprint: a digest of the test samples; empty if there are none.
+        has_test_source: whether the test samples are stored apart, and not held out.
     """
 
     train: Dataset
@@ -66,6 +67,7 @@ class OpenedData:
     preparation: Mapping[str, np.ndarray] = field(default_factory=dict)
     fingerprint: Mapping[str, Any] = field(default_factory=dict)
     test_fingerprint: str = ""
+    has_test_source: bool = False
 
     def part(self, domain: DomainPart) -> OpenedData:
         """The same samples, of which a rank reads only that part."""
@@ -152,7 +154,7 @@ def open_data(
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
     summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
-    return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint)
+    return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint, bool(tests))
 
 
 def sample_shape(settings: Data, *, for_images: bool = False, predicts: str = "auto") -> tuple[int, ...]:
