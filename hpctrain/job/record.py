@@ -141,6 +141,8 @@ def _when_lacking(settings: Mapping[str, Any]) -> dict[str, Any]:
         values["data.netcdf"] = "packing" if "data.header" in settings else "none"
     if settings.get("checkpoint.every_steps") == settings.get("checkpoint.every_minutes") == 0:
         values["checkpoint.automatic"] = False
+    if "data.source" in settings and (settings.get("privacy.noise") or settings.get("privacy.epsilon")):
+        values["privacy.public_holdout"] = True
     return values
 
 

@@ -89,6 +89,8 @@ def load_command(
         assert record
         check_has_credentials(record.path, name, value)
     job = script_job(source) if command.is_own_loop else job_of(source)
+    if job.privacy.is_on:
+        start = replace(start, request=start.request.without_data())
     changes = _changes(source, job, record) if record else {}
     return LoadedJob(job, start, record, (*search.notes, *_notes(source, start, changes)), changes)
 

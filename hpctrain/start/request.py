@@ -7,7 +7,7 @@ import os.path
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -100,7 +100,7 @@ class StartRequest:
             run=run,
             backup=given.checkpoint.backup if "checkpoint.backup" in source.given else None,
             task_options=given.task.options,
-            statement=_statement(command, is_private=given.privacy.is_on),
+            statement=_statement(command),
             command=digest([run.resume, *words]),
             is_own_loop=command.is_own_loop,
             has_outer_dir=has_outer_dir,
@@ -110,6 +110,11 @@ class StartRequest:
             earlier_runs={run["dir"]: Statement(**run["statement"]) for run in orders.runs} if orders else {},
             opened=frozenset(OPENED),
         )
+
+    def without_data(self) -> StartRequest:
+        """For a private run, whose files must not hold a digest of its samples."""
+        arguments = {name: text for name, text in self.statement.arguments.items() if not text.startswith(DATA)}
+        return replace(self, statement=self.statement.model_copy(update={"arguments": arguments}))
 
     @property
     def is_script(self) -> bool:
@@ -127,7 +132,7 @@ def digest(value: object) -> str:
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:16]
 
 
-def _statement(command: Command, *, is_private: bool) -> Statement:
+def _statement(command: Command) -> Statement:
     if command.own is None:
         return Statement()
     own = JobSource(None, command.own, is_empty=True)
@@ -135,13 +140,11 @@ def _statement(command: Command, *, is_private: bool) -> Statement:
     code = b""
     with suppress(OSError, IndexError):  # a notebook has no file
         code = Path(sys.argv[0]).read_bytes() if os.path.isfile(sys.argv[0]) else b""
-    # A digest of private samples would tell something about them.
-    arguments = {name: text for name, text in command.arguments.items() if not (is_private and text.startswith(DATA))}
     return Statement(
         name=str(own.value("run.name")),
         dir=_normalized(str(own.value("run.dir"))),
         task=command.task,
-        arguments=arguments,
+        arguments=dict(command.arguments),
         settings=digest([str(command.job_file), *settings]),
         program=digest([code, *sys.argv[1:]]),
     )

@@ -72,6 +72,7 @@ def _omit_evaluations(trainer: Trainer) -> None:
     for name, is_used in steered.items():
         if is_used:
             raise SettingsError(f"{name} needs exact metrics of held-out records, which are private: {advice}")
+    trainer.state = {name: value for name, value in trainer.state.items() if name != "test_data"}  # their checksum
     trainer.test_loader = lambda _: None
     trainer.run.note(f"privacy: the records of data.test_fraction are neither learned nor evaluated: {advice}")
 

@@ -14,7 +14,8 @@ from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.start.load import load_continued
+from hpctrain.start.load import load_command, load_continued
+from hpctrain.start.request import Command
 
 AGAIN = ("run.dir=run", "run.resume=auto")
 
@@ -91,6 +92,19 @@ def test_settings_hold_before_the_first_checkpoint_unless_the_start_has_failed()
     assert continued().optimizer.lr == 9
     Path("run/summary.json").write_text('{"status": "failed"}')
     assert continued().optimizer.lr == load_job().optimizer.lr
+
+
+def test_a_private_run_keeps_evaluating_its_held_out_records_if_its_release_did() -> None:
+    recorded("privacy.noise=1 data.normalize=none")
+    assert not continued().privacy.public_holdout
+    Path("run/job.json").write_text(Path("run/job.json").read_text().replace('"public_holdout": false, ', ""))
+    assert continued().privacy.public_holdout
+
+
+def test_a_private_task_states_no_digest_of_its_data() -> None:
+    recorded("privacy.noise=1 task.factory=a:B")
+    command = Command(None, [], ["task.factory=a:B", *AGAIN], "B", {"fold": "1", "rows": "data 9c04"})
+    assert load_command(command).start.request.statement.arguments == {"fold": "1"}
 
 
 def test_a_checkpoint_by_its_path_brings_the_settings_of_its_run() -> None:
