@@ -140,7 +140,7 @@ class Starter:
 
     def _write_identity(self) -> None:
         steps = [int(manifest.step_of(name)) for name in self._run_dir.storage.names()]
-        began = self.identity.began or time.time()
+        began = self.identity.began or float(int(time.time()))
         self.identity = self.identity.changed(began=began, saved_step=max(steps, default=NO_STEP))
         self.identity.write(self._run_dir)
 

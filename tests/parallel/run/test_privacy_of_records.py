@@ -62,9 +62,12 @@ def job(folder, *settings):
 
 def published(folder):
     """The files of a run, without times, measurements of the machine, random ids, and checksums of these."""
-    varying = re.compile("second|^id$|time|written|^checksum$|^sha256$|peak|energy|flops|other_load|^nodes$")
+    varying = re.compile(
+        "second|^id$|^inode$|^began$|time|written|^checksum$|^sha256$|peak|energy|flops|other_load|^nodes$"
+    )
 
     def parsed(text):
+        text = re.sub(r"\(id \w+\)", "", text)  # in the header
         return json.loads(text, object_hook=lambda table: {k: v for k, v in table.items() if not varying.search(k)})
 
     files = {}
