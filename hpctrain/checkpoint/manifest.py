@@ -180,7 +180,11 @@ def is_complete(storage: Storage, name: str) -> bool:
 
 def newest_first(storage: Storage) -> list[str]:
     """The names of all checkpoints, from the one written last: the highest step, unless a run went back."""
-    return sorted(storage.names(), key=lambda name: (_sequence(storage, name), name), reverse=True)
+    names = storage.names()
+    if storage.heads:
+        for pruned in storage.heads.keys() - names:
+            del storage.heads[pruned]
+    return sorted(names, key=lambda name: (_sequence(storage, name), name), reverse=True)
 
 
 def next_sequence(storage: Storage) -> int:

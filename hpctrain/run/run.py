@@ -63,24 +63,22 @@ from hpctrain.run.quick_stop import QuickStop
 from hpctrain.run.reporters.build import reporters_of
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run.reporters.held import HeldReports
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
-from hpctrain.run.starter import Starter
 from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
 from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.tracked import TrackedState
+from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run.usage.meter import UsageMeter
-from hpctrain.run_dir.identity import NO_STEP
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.start.advice import SAME_COMMAND, how_to_resume
 from hpctrain.start.load import LoadedJob, load_command
-from hpctrain.start.request import OPENED, Command
+from hpctrain.start.request import Command
 from hpctrain.whole_file import finite, json_bytes, write_json, write_whole
 
 if TYPE_CHECKING:
@@ -155,9 +153,7 @@ class Run:
         self.final: dict[str, float] = {}
         self.summary: dict[str, Any] = {}
         self.wants_checkpoint = self.wants_end = False
-        self._starter: Starter | None = None  # on rank 0
-        self._is_pending = False  # from the opening of the directory until `_commit`
-        self._held: HeldReports | None = None
+        self._transaction = StartTransaction()
         self._backup: RunBackup | None = None
         self._gpu: Gpu | None = None
         self._device_path = ""
@@ -234,7 +230,7 @@ class Run:
             self._use(run_dir)
             self._until_the_end.callback(self.saver.close)
             checkpoint = self.checkpoint = self._find_checkpoint()
-            self.session.world.ranks.each(self._hold_results)
+            self.session.world.ranks.each(lambda: self._transaction.begin(self, self._backup))
             if self.world.rank == 0:
                 what = f"continued from step {checkpoint.step}" if checkpoint else "started"
                 log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
@@ -256,54 +252,6 @@ class Run:
             self._close(error)
             raise
         return self
-
-    def _hold_results(self) -> None:
-        """Until `_commit`: see `Starter`."""
-        start, request = self.loaded.start, self.loaded.start.request
-        self._is_pending = True
-        self._held = None if start.is_first else HeldReports()
-        if request.is_script and (request.has_outer_dir or request.has_outer_resume or request.is_supervised):
-            OPENED.add(self.dir.resolve())
-        if self.world.rank == 0:
-            self._starter = Starter(
-                start, self.run_dir, self.checkpoint.step if self.checkpoint else NO_STEP, self.note
-            )
-
-    def _commit(self, *, keeps_record: bool = False) -> None:
-        """The start has made a step, or is about to save. Each rank, without communication."""
-        if not self._is_pending:
-            return
-        self._is_pending = False
-        if self._starter:
-            self._starter.commit(keeps_record=keeps_record)
-        self.session.owns_summary = True
-        if self.best:
-            self.best.release()
-        held, self._held = self._held, None
-        if held and self.info:
-            self._write_info(self.info)
-            held.release(self.reporters)
-        if self._starter and self._backup:
-            self._backup.start(self.run_dir.key)
-        if self._starter and self.checkpoint and not self.stop_request:
-            self.quick_stop.catch_up(self.checkpoint.path)
-        self.timer.restart()
-
-    def _end_without_steps(self, status: str) -> None:
-        """Commit only to finish what a stopped start of the same job has left undone. All ranks."""
-        start, starter = self.loaded.start, self._starter
-        facts = (starter.is_finished, starter.is_behind, self.loaded.is_same_job) if starter else (False,) * 3
-        is_finished, is_behind, is_same_job = self.world.comm.gather_objects(facts)[0]
-        is_in_place = start.resumes and not is_behind
-        if not start.has_saved or (is_in_place and is_same_job and not is_finished):
-            self._commit(keeps_record=start.has_saved)
-            return
-        self.note("this start has made no step, so the files of the run stay as they are")
-        if starter and is_in_place and is_same_job:
-            starter.repair()
-        if starter and is_in_place and self._backup and status == "completed":
-            note_backup_error(self.run_dir, "")
-            self._backup.start(self.run_dir.key, prunes=False)
 
     def _open_budget(self) -> None:
         from hpctrain.privacy.budget import PrivacyBudget
@@ -580,20 +528,20 @@ class Run:
 
     def watch_best(self, best: BestCheckpoint) -> None:
         """From the loaded checkpoint on. All ranks."""
-        self.best, best.is_held = best, self._is_pending
-        if self._is_pending and self.checkpoint and self.loaded.start.keeps_history:
+        self.best, best.is_held = best, self._transaction.is_pending
+        if self._transaction.is_pending and self.checkpoint and self.loaded.start.keeps_history:
             best.load(self.checkpoint.step, self.note, has_other_data="data.test_path" in self.loaded.changes)
 
     def describe(self, record: Mapping[str, Any], preparation: Mapping[str, np.ndarray] | None = None) -> None:
         """The content of job.json and preparation.npz, which are written with environment.json. All ranks."""
         facts = environment_facts(self.world.comm, self.session.world.launcher)
         self._record, self.session.owns_summary = record, self.loaded.start.is_first
-        if self._starter:
+        if self._transaction.starter:
             run_dir = self.run_dir
             files = {run_dir.job: json_bytes(record), run_dir.environment: json_bytes(facts)}
             if preparation:
                 files[run_dir.preparation] = _npz_bytes(run_dir.preparation, preparation, run_dir.key)
-            self._starter.describe(files)
+            self._transaction.starter.describe(files)
             machines = {node["boot"] or node["name"] for node in facts["nodes"]}
             self._usage.shares_machines = len(machines) < self.world.num_nodes
         self.startup.end("run_dir")
@@ -611,14 +559,13 @@ class Run:
             notes=notes,
             checkpoints=self.saver.description(),
             how_to_continue=how_to_resume(request, self.dir) if request.is_script else "",
-            start=self._starter.description() if self._starter else "",
+            start=self._transaction.starter.description() if self._transaction.starter else "",
         )
         if self.world.rank == 0:
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}
             reporters = reporters_of(self.settings.run, tables, self.run_dir, self.note)
             self.reporters = (self.supervised, *reporters) if self.supervised else reporters
-        if not self._held:
-            self._write_info(info)
+        self._transaction.write(partial(self._write_info, info))
         self.report(lambda reporter: reporter.on_start(info))
         log.info("startup %.2f s: %s", self.startup.total, words(self.startup.seconds))
 
@@ -629,17 +576,14 @@ class Run:
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
         """For the summary: the seconds of the sections of a step, and this rank's samples."""
-        self._commit()
+        self._transaction.commit(self)
         self.statistics.add(seconds, samples)
         self.flops.after_step(samples)
 
     def report(self, event: Callable[[Reporter], None]) -> None:
         """Tell all reporters, which only rank 0 has."""
-        if self._held:
-            self._held.report(event, self.reporters)
-            return
         for reporter in self.reporters:
-            event(reporter)
+            self._transaction.report(event, reporter)
 
     def agree_on_saves(self) -> None:
         """After a vote for it: see `CheckpointSaver`. All ranks."""
@@ -667,18 +611,18 @@ class Run:
         self.timer.restart()
 
     def _on_published(self, step: int, location: Location) -> None:
-        if self._starter:
-            self._starter.saved(step)
+        if self._transaction.starter:
+            self._transaction.starter.saved(step)
         self.report(lambda reporter: reporter.on_checkpoint(step, location))
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         entry, tracked = self.tracked.collect(with_generators=self._is_script)
         diverged = self.tracked.find_diverged(self.num_steps)
-        self._commit()
+        self._transaction.commit(self)
         if diverged:
             self._keep_last_checkpoint(f"{listed(diverged)} has values that are not finite after step {self.num_steps}")
-        if self._starter:
-            state = {**state, "run": self._starter.copies(self.num_steps, finite(self._record))}
+        if self._transaction.starter:
+            state = {**state, "run": self._transaction.starter.copies(self.num_steps, finite(self._record))}
 
         def snapshots() -> Snapshots:
             for source in (tracked, *more):
@@ -708,8 +652,7 @@ class Run:
         group, info = self.world, self.info
         assert info, "begin comes first"
         self.saver.end()
-        if self._is_pending:
-            self._end_without_steps(status)
+        self._transaction.end(self, status)
         self.quick_stop.end()
         gpu_peaks = group.comm.gather_objects(self._gpu.peak_bytes() if self._gpu else 0)
         summary = {
@@ -738,18 +681,18 @@ class Run:
         summary |= self.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
         if self.quick_stop:
             self.reporters = tuple(reporter for reporter in self.reporters if not isinstance(reporter, Curves))
-        elif not self._is_pending:
+        elif not self._transaction.is_pending:
             self._write_times()
         if group.rank == 0:
             if self.num_steps == info.first_step and self.loaded.start.resumes:
                 summary = as_it_ended(self.run_dir, summary, self.note)
-            if not self._is_pending:
+            if not self._transaction.is_pending:
                 write_json(self.run_dir.summary, summary)
             elif self.supervised:
                 self.supervised.ended_unchanged(status)
         self.summary, self.session.owns_summary = summary, False
         self._report_end()
-        if group.rank == 0 and not self._is_pending:
+        if group.rank == 0 and not self._transaction.is_pending:
             last()
         # A stopped run catches up at its next start.
         if self._backup and status == "completed" and (problem := self._backup.finish(lambda: bool(self.stop_request))):
@@ -764,7 +707,7 @@ class Run:
         if self.reporters and shown["status"] != "completed" and self.run_dir.has_checkpoint:
             # A roll-back that has made no step has not happened.
             shown["resume_with"] = (
-                SAME_COMMAND if self._is_pending else how_to_resume(self.loaded.start.request, self.dir)
+                SAME_COMMAND if self._transaction.is_pending else how_to_resume(self.loaded.start.request, self.dir)
             )
         self.report(lambda reporter: reporter.on_end(shown))
 

@@ -61,7 +61,9 @@ def _runs_in(folder: Path) -> Iterator[RunDir]:
 
 
 def _folders(folder: Path) -> list[Path]:
-    """Folders in a folder, without links: one of them points to the latest run."""
+    """Folders in a folder, without links: one of them points to the latest run. What is set aside needs its path."""
+    if folder == RunDir(folder.parent).set_aside:
+        return []
     try:
         return sorted(path for path in folder.iterdir() if path.is_dir() and not path.is_symlink())
     except OSError:

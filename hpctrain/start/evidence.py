@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -103,18 +104,17 @@ def read_evidence(path: Path) -> RunEvidence:
     """From the directory alone. Raises InputError."""
     run_dir = RunDir(path)
     try:
-        names = [name for name in run_dir.storage.names() if any((run_dir.checkpoints / name).glob("*"))]
         identity = RunIdentity.read(run_dir)
         summary = read_json_object(run_dir.summary) or {}
         evidence = RunEvidence(
             path=path,
-            newest_step=max((int(manifest.step_of(name)) for name in names), default=NO_STEP),
+            newest_step=_newest_step(run_dir),
             identity=identity,
             record=_record(run_dir, identity),
             status=str(summary.get("status", "")),
             ended_step=summary["steps"] if isinstance(summary.get("steps"), int) else NO_STEP,
         )
-        return evidence if names else replace(evidence, witness=_witness(run_dir, evidence))
+        return evidence if evidence.has_checkpoint else replace(evidence, witness=_witness(run_dir, evidence))
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror}") from None
 
@@ -159,6 +159,15 @@ def check_has_credentials(record: Path, name: str, value: object) -> None:
     """Raise SettingsError if this recorded setting cannot be used as it is."""
     if isinstance(value, str) and has_hidden_credentials(value):
         raise SettingsError(f"{record} records {name} without its credentials, as {value}: give it again")
+
+
+def _newest_step(run_dir: RunDir) -> int:
+    """Every rank of a job asks, so no checkpoint is listed further than to its first file."""
+    for step, name in sorted(((int(manifest.step_of(name)), name) for name in run_dir.storage.names()), reverse=True):
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(run_dir.checkpoints / name) as files:
+            if any(files):
+                return step
+    return NO_STEP
 
 
 def _recorded_place(run: RunEvidence) -> str:

@@ -87,7 +87,7 @@ class EvaluationRecord:
 class Reporter:
     """Base class of all reporters; it does nothing. Only rank 0 has reporters."""
 
-    writes_results = False  # to files or to other programs: see `HeldReports`
+    writes_results = False  # to files or to other programs: see `StartTransaction`
 
     def on_start(self, info: RunInfo) -> None:
         """Called before the first step."""

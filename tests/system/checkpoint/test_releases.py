@@ -43,12 +43,13 @@ def test_both_releases_have_runs() -> None:
 
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_continues_as_with_its_release(release: str, name: str, train_all: Callable, tmp_path: Path) -> None:
-    """From another working directory, with nothing but its own record; the second time that is of today's format."""
+    """From another working directory, with nothing but its own record, first without a step."""
     run = copied(release, tmp_path) / f"run-{name}"
     ranks = json.loads((run / "job.json").read_text())["run"]["local_ranks"] or 1
     again = [f"run.dir={run}", "run.resume=auto"]
     train_all([again, [*again, "training.max_steps=8"]], ranks=ranks)
     assert_same_weights(run, release, name)
+    assert json.loads((run / "identity.json").read_text())["id"]
 
 
 @pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run[1] in ("table", "netcdf", "parquet")])

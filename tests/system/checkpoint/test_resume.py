@@ -105,12 +105,9 @@ def test_a_run_can_go_on_with_other_ranks_and_longer(launch: Callable, train_all
     whole, parts = (summary(tmp_path / name)["final"] for name in ("whole", "parts"))
     assert parts == pytest.approx(whole, rel=1e-10)  # of training too: over all samples of the epoch
     told = summary(tmp_path / "parts")
-    (tmp_path / "parts" / "summary.json").write_text(json.dumps({**told, "final": {"test_loss": 9.0}}))
     again = train(launch, tmp_path / "parts", *settings, "training.max_steps=10", "run.resume=auto", ranks=1)
     assert "this run made no steps" in again.stdout
-    found = summary(tmp_path / "parts")
-    assert found.pop("final") == pytest.approx(told.pop("final"), rel=1e-10)  # of now: test data may be others
-    assert found == told
+    assert summary(tmp_path / "parts") == told
 
 
 def test_checkpoints_of_the_first_format_are_continued(train_all: Callable, repository: Path, tmp_path: Path) -> None:

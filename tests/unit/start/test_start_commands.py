@@ -93,6 +93,8 @@ def test_a_line_of_history_has_one_id(commands):
     assert (steps_in("moved"), steps_in("moved/set-aside/1")) == ([4, 5], [6, 8])
     assert '"step": 8' in Path("moved/set-aside/1/metrics.jsonl").read_text()
     assert len({first.id, identity("copy").id, identity("moved").id}) == 3
+    os.renames("moved", "runs/by-name")
+    assert hpctrain.load_model("by-name").step == 5
 
 
 @pytest.mark.parametrize("is_supervised", [False, True])

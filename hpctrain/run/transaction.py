@@ -1,0 +1,93 @@
+"""`StartTransaction`: holds back all that a start would write over a run, until it has made a step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from hpctrain.run.backup import RunBackup
+from hpctrain.run.reporters.reporter import Reporter
+from hpctrain.run.starter import Starter
+from hpctrain.run.summary import note_backup_error
+from hpctrain.run_dir.identity import NO_STEP
+from hpctrain.start.request import OPENED
+
+if TYPE_CHECKING:
+    from hpctrain.run.run import Run
+
+
+class StartTransaction:
+    """Each rank has one.
+
+    Attributes:
+        is_pending: from `begin` until `commit`.
+        starter: on rank 0, from `begin` on.
+    """
+
+    def __init__(self) -> None:
+        self.is_pending = False
+        self.starter: Starter | None = None
+        self._backup: RunBackup | None = None
+        self._held: list[Callable[[], None]] | None = None
+
+    def begin(self, run: Run, backup: RunBackup | None) -> None:
+        """The run has found its checkpoint. Raises HpctrainError."""
+        start, request = run.loaded.start, run.loaded.start.request
+        self.is_pending, self._backup = True, backup
+        self._held = None if start.is_first else []
+        if request.is_script and (request.has_outer_dir or request.has_outer_resume or request.is_supervised):
+            OPENED.add(run.dir.resolve())
+        if run.world.rank == 0:
+            self.starter = Starter(start, run.run_dir, run.checkpoint.step if run.checkpoint else NO_STEP, run.note)
+
+    def write(self, action: Callable[[], None]) -> None:
+        """Do this now if it can replace no earlier result, and else at the commit."""
+        if self._held is None:
+            action()
+        else:
+            self._held.append(action)
+
+    def report(self, event: Callable[[Reporter], None], reporter: Reporter) -> None:
+        """The terminal and the log never wait."""
+        if self._held is not None and reporter.writes_results:
+            self._held.append(partial(event, reporter))
+        else:
+            event(reporter)
+
+    def commit(self, run: Run, *, keeps_record: bool = False) -> None:
+        """The start has made a step, or is about to save. It does not communicate."""
+        if not self.is_pending:
+            return
+        if self.starter:
+            self.starter.commit(keeps_record=keeps_record)
+        self.is_pending = False
+        run.session.owns_summary = True
+        if run.best:
+            run.best.release()
+        held, self._held = self._held or [], None
+        for action in held:
+            action()
+        if self.starter and self._backup:
+            self._backup.start(run.run_dir.key)
+        if self.starter and run.checkpoint and not run.stop_request:
+            run.quick_stop.catch_up(run.checkpoint.path)
+        run.timer.restart()
+
+    def end(self, run: Run, status: str) -> None:
+        """Without a step, commit only to finish what a stopped start of the same job has left undone. All ranks."""
+        if not self.is_pending:
+            return
+        start, starter = run.loaded.start, self.starter
+        facts = (starter.is_finished, starter.is_behind, run.loaded.is_same_job) if starter else (False,) * 3
+        is_finished, is_behind, is_same_job = run.world.comm.gather_objects(facts)[0]
+        is_in_place = start.resumes and not is_behind
+        if not start.has_saved or (is_in_place and is_same_job and not is_finished):
+            self.commit(run, keeps_record=start.has_saved)
+            return
+        run.note("this start has made no step, so the files of the run stay as they are")
+        if starter and is_in_place and is_same_job:
+            starter.repair()
+        if starter and is_in_place and self._backup and status == "completed":
+            note_backup_error(run.run_dir, "")
+            self._backup.start(run.run_dir.key, prunes=False)
