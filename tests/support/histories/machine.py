@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import sys
 import tempfile
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -16,8 +17,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import HealthCheck, Phase, Verbosity, seed, settings
 from hypothesis import strategies as st
+from hypothesis.errors import Flaky
+from hypothesis.reporting import with_reporter
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from safetensors.numpy import load_file
 
@@ -355,20 +358,33 @@ class Operator(RuleBasedStateMachine):
 
 def check_histories(machine, number, histories, moves):
     """With this `number` as the seed. Returns how many were tried."""
-    made = []
+    made, said, failures = [], [], []
 
-    def create():
-        made.append(1)
-        return machine()
+    class Recorded(machine):
+        def __init__(self):
+            super().__init__()
+            made.append(1)
+            said.clear()
+
+        def teardown(self):
+            if isinstance(error := sys.exception(), Exception):
+                failures.append((error, [line for line in said if "=" in line or "mount" in line]))
+            super().teardown()
 
     how = settings(
         max_examples=histories,
         stateful_step_count=moves,
         deadline=None,
+        verbosity=Verbosity.debug,  # which reports the moves
         database=None,
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
         phases=[Phase.generate],  # the thread of the backup makes a failure hard to shrink
     )
-    run_state_machine_as_test(seed(number)(create), settings=how)
+    try:
+        with with_reporter(said.append):
+            run_state_machine_as_test(seed(number)(Recorded), settings=how)
+    except Flaky:  # Hypothesis would drop a failure that depends on the timing of the backup
+        error, history = failures[0]
+        raise AssertionError("\n".join(history)) from error
     return len(made)
