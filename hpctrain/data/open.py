@@ -145,6 +145,8 @@ def open_data(
         if not saved.is_resumed and prepare.transform.shift is not None:
             origin = "the earlier run" if prepare.transform.shift is saved.arrays["shift"] else "the new data"
             notes.append(f"inputs are normalised with the mean and deviation of {origin}")
+        if not saved.is_resumed:
+            notes += saved.notes_on_scaling(prepare)
     train_set = ranks.each(lambda: _dataset(main.share, train_rows, prepare))
     test_set = ranks.each(lambda: _dataset(parts[-1].share, test_rows, prepare)) if len(test_rows) else None
     target_shape = main.share.read_targets(train_rows[:0]).shape[1:]

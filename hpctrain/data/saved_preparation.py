@@ -111,6 +111,19 @@ class SavedPreparation:
             targets = replace(targets, units=(arrays["target_shift"], arrays["target_divisor"]))
         return Preparation(transform, targets)
 
+    def notes_on_scaling(self, prepare: Preparation) -> list[str]:
+        """For a job that normalises inputs or targets, unlike the run of its initial weights, or the reverse."""
+        had_units = np.any(self.arrays["target_shift"] != 0) or np.any(self.arrays["target_divisor"] != 1)
+        differs = {
+            "data.normalize": bool(self.arrays["shift"].ndim) != (prepare.transform.shift is not None),
+            "data.normalize_targets": had_units != (prepare.targets.units is not None) and not self.has_new_weights,
+        }
+        return [
+            f"the initial weights were trained with another {name}, so their predictions are wrong at first"
+            for name in differs
+            if differs[name]
+        ]
+
     def _by_column(self, table: Source) -> tuple[Collection[str], dict[str, list[str]]]:
         """The numeric columns and the words of each text column, from names such as "age", "list[0]" and "site=B"."""
         table_columns = {*table.columns[0]} if table.columns else set()

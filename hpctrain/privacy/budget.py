@@ -61,6 +61,11 @@ class PrivacyBudget:
                 f"privacy: {files.key.parent} has no ledger of this checkpoint, so epsilon counts only its steps: "
                 "do not release anything that the earlier run has computed after it"
             )
+        if not continues and self._of_rank_0(files.key.exists):
+            note(
+                f"privacy: this is a new run, whose epsilon does not count the earlier one in {files.key.parent}: "
+                "if you have released anything of that, add its epsilon and delta"
+            )
         if self._is_test:
             note("privacy: THIS RUN IS NOT PRIVATE, because anybody can compute the noise of privacy.test_key")
 

@@ -73,8 +73,9 @@ class LedgerFiles:
     def write(self, content: Mapping[str, Any], num_entries: int) -> None:
         """The key, and so many entries of the journal. Raises HpctrainError."""
         try:
-            with self.steps.open("ab") as journal:
-                journal.truncate(num_entries * ENTRY.itemsize)
+            entries = self.steps.read_bytes()[: num_entries * ENTRY.itemsize] if num_entries else b""
+            with whole_file(self.steps) as journal:  # a new file: a copy of the run may have a hard link to this one
+                journal.write(entries)
             with whole_file(self.key) as file:
                 os.fchmod(file.fileno(), 0o600)
                 text = json.dumps(content).encode()
@@ -181,6 +182,12 @@ class Ledger:
         ids = [start["id"] for start in self.content["starts"]]
         steps = self._entries[["start", "noise"]].tolist()
         return Counter((ids[start], noise) for start, noise in steps if ids[start] != self.content["id"])
+
+    def exclude_format_1(self) -> None:
+        """Replay none of the steps that were recorded in that format."""
+        for start in self.content["starts"]:
+            if start["program"] == _ANY_PROGRAM:
+                start["program"] = ""
 
     def set_program(self, program: str, initial_weights: str, *, may_replay: bool) -> None:
         """Decide which steps are replayed, by digests of the program and, before step 0, of the weights."""

@@ -280,7 +280,10 @@ class DpSgd:
                 for half in (0, 1) if self.is_checking else ():
                     of_half = output_gradients(losses[half::2].sum(), calls, retain_graph=True)
                     if any((gradient[1 - half :: 2].abs() > 0).any() for _, gradient in of_half):
-                        raise NotLayerwiseError("the loss of a sample depends on other samples")
+                        raise NotLayerwiseError(
+                            "the loss of a sample depends on other samples, or on a layer that all share, such as an "
+                            "embedding of positions without a batch axis"
+                        )
                 clipped.add_batch(output_gradients(losses.sum(), calls))
         except NotLayerwiseError as obstacle:
             raise ModelError(

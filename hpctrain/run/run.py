@@ -559,7 +559,7 @@ class Run:
             notes=notes,
             checkpoints=self.saver.description(),
             how_to_continue=how_to_resume(request, self.dir) if request.is_script else "",
-            start=self._transaction.starter.description() if self._transaction.starter else "",
+            start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
         )
         if self.world.rank == 0:
             tables = {name: table for name, table in self._record.items() if name not in ("format", "origin")}

@@ -60,12 +60,13 @@ class Starter:
         loaded = self._start.checkpoint or self._run_dir.checkpoints / manifest.name_of(self._step)
         return new_identity(earlier, loaded, self._step)
 
-    def description(self) -> str:
+    def description(self, total_steps: int) -> str:
         """For the header."""
         start, parent = self._start, self.identity.parent
         origin = f", from {parent.id}" if parent and parent.id else ""
-        copy = " of a copy" if start.kind is StartKind.RESUME and self._is_new_line else ""
-        return f"{start.kind}{copy}: {start.reason} (id {self.identity.id}{origin})"
+        kind = StartKind.RESUME if start.resumes and total_steps > self._step else start.kind
+        copy = " of a copy" if kind is StartKind.RESUME and self._is_new_line else ""
+        return f"{kind}{copy}: {start.reason} (id {self.identity.id}{origin})"
 
     def describe(self, files: Mapping[Path, bytes]) -> None:
         """These are the record of this start. They are written now if the directory has nothing to lose."""
@@ -154,6 +155,7 @@ class Starter:
         self.identity = self.identity.changed(saved_step=step)
         with suppress(HpctrainError):  # the checkpoint shows the same, and the next save reports a full disk
             self.identity.write(run_dir)
-        for path in (run_dir.job, run_dir.preparation, run_dir.backup, *best.marker_files(run_dir.checkpoints)):
+        small_files = [run_dir.job, run_dir.preparation, run_dir.backup, *run_dir.privacy, *run_dir.dashboard_ids]
+        for path in (*small_files, *best.marker_files(run_dir.checkpoints)):
             with suppress(OSError):
                 os.utime(path)

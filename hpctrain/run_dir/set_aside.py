@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.checkpoint import best, manifest
@@ -56,6 +57,11 @@ def _copy_shared_files(run_dir: RunDir, aside: RunDir, later: Collection[str]) -
         copy = aside.path / path.relative_to(run_dir.path)
         copy.parent.mkdir(exist_ok=True)
         shutil.copyfile(path, copy)
+    for path in run_dir.privacy:  # the ledger knows the steps after the last checkpoint
+        with suppress(FileNotFoundError, PermissionError):
+            content, copy = path.read_bytes(), aside.path / path.name
+            copy.touch(0o600)
+            copy.write_bytes(content)
     for name in best.kept_names(run_dir.checkpoints):
         if name not in later and (run_dir.checkpoints / name).is_dir():
             shutil.copytree(run_dir.checkpoints / name, aside.checkpoints / name, copy_function=link_or_copy)

@@ -54,7 +54,7 @@ def notes_on_new_run(
 ) -> list[str]:
     """For a run that `recognize` has not found. Raises SettingsError if that keeps happening."""
     twins = [run for run in runs if _is_twin(stated, run.statement) and not settings.match_by_order]
-    unfinished = [run for run in runs if run.has_saved and run.status != "completed" and run.path not in opened]
+    unfinished = [run for run in runs if run.has_checkpoint and run.status != "completed" and run.path not in opened]
     stopped = [run for run in unfinished if run.status == "preempted"]
     if len(stopped) >= _MOST_ABANDONED and (twins or len(unfinished) == len(runs)):
         raise SettingsError(

@@ -76,6 +76,17 @@ def test_another_target_gets_its_own_scaling(tmp_path):
     assert now.preparation["target_shift"] == 25
 
 
+@pytest.mark.parametrize("setting", ["normalize", "normalize_targets"])
+def test_another_normalisation_than_that_of_the_initial_weights_gets_a_note(tmp_path, setting):
+    houses = TABLE.assign(y=[1.5, 2, 3, 4])
+    before = table(tmp_path / "a.csv", houses, **{setting: "standard"})
+    for value in ("standard", "none"):
+        report = table(tmp_path / "b.csv", houses, before, False, **{setting: value}).report
+        assert [note for note in report if "another data." in note] == [
+            f"the initial weights were trained with another data.{setting}, so their predictions are wrong at first"
+        ] * (value == "none")
+
+
 def test_image_folders_keep_their_numbers(tmp_path):
     for name in ("a.images/ant", "a.images/bee", "a.images/cat", "b.images/bee", "b.images/cat"):
         (tmp_path / name).mkdir(parents=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 from pathlib import Path
@@ -19,7 +20,9 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.privacy.accountant import Accountant
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.keystream import derive_key, poisson_sample
-from hpctrain.privacy.ledger import ENTRY, LedgerFiles
+from hpctrain.privacy.ledger import ENTRY, Ledger, LedgerFiles
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.set_aside import set_aside
 
 
 def start(folder, state=None, total=10, program="first", weights="initial", **settings):
@@ -138,6 +141,18 @@ def test_copies_of_a_run_share_the_past_but_no_new_noise(tmp_path):
     assert [budget.ledger.history for budget in others] == [{1.5: 4}] * 3
 
 
+def test_a_set_aside_run_and_a_copy_of_hard_links_have_their_own_ledgers(tmp_path):
+    first = start(tmp_path / "run")
+    steps(first, 2)
+    saved = first.state()
+    steps(first, 3)
+    aside = set_aside(RunDir(tmp_path / "run"), 0, ends_line=True)
+    shutil.copytree(tmp_path / "run", tmp_path / "copy", copy_function=os.link)
+    steps(start(tmp_path / "copy", saved, 10, "other"), 1)
+    folders = (tmp_path / "run", aside, tmp_path / "copy")
+    assert [start(folder, saved).ledger.history.total() for folder in folders] == [5, 5, 6]
+
+
 def test_a_budget_composes_or_is_refused(tmp_path):
     first = start(tmp_path, epsilon=1.0)
     steps(first, 4)
@@ -165,6 +180,15 @@ def test_a_step_that_format_1_has_repeated_counts_with_less_noise(tmp_path):
     (tmp_path / "privacy.steps").write_bytes(journal + journal[-ENTRY.itemsize :])
     steps(start(tmp_path, state), 1)
     assert sorted(start(tmp_path, state).ledger.history.items()) == [(pytest.approx(1.5 / 2**0.5), 1), (1.5, 4)]
+
+
+def test_steps_of_format_1_count_again_if_their_masks_were_others(tmp_path):
+    shutil.copytree(Path(__file__).with_name("ledger_format_1"), tmp_path, dirs_exist_ok=True)
+    state, _ = json.loads((tmp_path / "expected.json").read_text())
+    ledger = Ledger(LedgerFiles(*RunDir(tmp_path).privacy).read(), state)
+    ledger.exclude_format_1()
+    ledger.set_program("first", "", may_replay=True)
+    assert ledger.history_until(5, 1.5) == {1.5: 7}
 
 
 @pytest.mark.parametrize("version", [1, 2])
