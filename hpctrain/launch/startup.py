@@ -57,6 +57,7 @@ class Startup:
     def __init__(self, age: Callable[[], float] = process_age_seconds) -> None:
         """`age` returns the seconds since the process was started."""
         self._age, self._has_run = age, False
+        self._age_at_start = 0.0
         self.seconds: dict[str, float] = dict.fromkeys(PARTS, 0.0)
 
     @property
@@ -67,13 +68,13 @@ class Startup:
     def begin_run(self) -> None:
         """A further run of this process only counts the time from now on."""
         if self._has_run:
-            age, before = self._age, self._age()
-            self._age, self.seconds = lambda: age() - before, dict.fromkeys(PARTS, 0.0)
+            self._age_at_start = self._age()
+            self.seconds = dict.fromkeys(PARTS, 0.0)
         self._has_run = True
 
     def end(self, part: Part) -> None:
         """Add the time since the end of the last part to `part`, which may have several pieces."""
-        self.seconds[part] += self._age() - self.total
+        self.seconds[part] += self._age() - self._age_at_start - self.total
 
 
 def words(seconds: Mapping[str, float]) -> str:

@@ -39,3 +39,12 @@ def test_a_process_knows_its_age() -> None:
     first, waited = map(float, done.stdout.split())
     assert 0.3 <= first < 60
     assert 0.2 <= waited < 60
+
+
+def test_a_process_may_have_thousands_of_runs() -> None:
+    ages = iter(range(10**4))
+    startup = Startup(lambda: next(ages))
+    for _ in range(3000):
+        startup.begin_run()
+    startup.end("model")
+    assert startup.total == 1
