@@ -78,13 +78,13 @@ def _settings(way: str) -> list[str]:
 
 def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:
     """What one run has taken and measured. All ranks."""
-    from hpctrain.job.load import load_job
-    from hpctrain.start.load import LoadedJob
+    from hpctrain.start.load import load_continued
     from hpctrain.train.forecast.strategy_candidates import in_words
     from hpctrain.train.run import run_job, run_of
 
-    job, found = load_job(None, [*settings, f"run.dir={run_dir}"]), {}
-    trainer = run_job(run_of(job, world), LoadedJob(job))
+    loaded = load_continued(None, [*settings, f"run.dir={run_dir}"])
+    job, found = loaded.job, {}
+    trainer = run_job(run_of(job, world), loaded)
     if world.group.rank == 0:
         summary = json.loads((run_dir / "summary.json").read_text())
         found = {"taken": _name(in_words(trainer.parallel)), "seconds": summary["step_seconds"]["median"]}

@@ -14,12 +14,12 @@ SCRIPT = """
 import json, pathlib
 from hpctrain.launch.world import join
 world = join()
-from hpctrain.job.load import load_job
-from hpctrain.train.run import LoadedJob, run_job, run_of
+from hpctrain.start.load import load_continued
+from hpctrain.train.run import run_job, run_of
 training = "compile=true", "precision=bf16_mixed", "max_steps=3"
 others = "model.kind=mlp", "model.dropout=0", "data.test_fraction=0", "run.curves=false"
-job = load_job(None, [*others, *(f"training.{setting}" for setting in training)])
-run_job(run_of(job, world), LoadedJob(job))
+loaded = load_continued(None, [*others, *(f"training.{setting}" for setting in training)])
+run_job(run_of(loaded.job, world), loaded)
 from torch._dynamo.utils import counters
 pathlib.Path(f"counts-{world.group.rank}.json").write_text(json.dumps(counters["inductor"]))
 """
