@@ -122,6 +122,7 @@ class Commands:
             lambda session, error: {"status": "failed"} if isinstance(error, Killed) else write_failure(session, error),
         )
         patch.setattr("hpctrain.supervise.supervisor.Launch", Launch)
+        patch.setattr("hpctrain.supervise.sweep.MEMORY", Path.cwd())
         patch.setattr("hpctrain.supervise.supervisor.Guard", guard)
         patch.setattr("hpctrain.launch.world.join", lambda *_, **__: self._world)
         patch.setattr("hpctrain.train.__main__.end_world", end_world)

@@ -42,7 +42,7 @@ def test_all_arrive_whole_whatever_their_order(backing: shared_memory.Backing, m
         return num_slots
 
     assert run(2, rank) == [len(LENGTHS), 0]
-    assert not [*Path("/dev/shm").glob("hpctrain-*")]
+    assert not [*filter(Path.is_file, Path("/dev/shm").glob("hpctrain-*"))]  # folders are of other tests' supervisors
 
 
 def test_a_message_that_its_sender_has_given_up_is_no_wrong_number() -> None:

@@ -498,8 +498,8 @@ def test_the_last_call_of_each_group_is_told() -> None:
 
 def test_a_rank_knows_where_its_main_thread_is() -> None:
     status = RankStatus.own(FlightRecorder(0, 1), ended=False)
-    assert status.stack[-1].startswith("RankStatus.own (resilience/rank_status.py:")
-    assert "test_a_rank_knows_where_its_main_thread_is (resilience/test_resilience_stall.py:" in status.stack[-2]
+    assert status.stack[-2].startswith("RankStatus.own (resilience/rank_status.py:")
+    assert "test_a_rank_knows_where_its_main_thread_is (resilience/test_resilience_stall.py:" in status.stack[-3]
 
 
 # The table of flight records
