@@ -60,7 +60,8 @@ class Store:
 
     def _begun(self) -> int:
         """Changes when a start has opened its data and built its model."""
-        return (self.run / "run.json").stat().st_mtime_ns if (self.run / "run.json").exists() else 0
+        log = self.run / "logs" / "rank-0000.log"
+        return log.read_text().count(" INFO startup ") if log.exists() else 0
 
     def recovers(self) -> None:
         self.server.fault = lambda request: None
