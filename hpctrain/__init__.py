@@ -55,10 +55,10 @@ if TYPE_CHECKING:
     from hpctrain.parallel.tensor.placements import split as split
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.uneven import uneven as uneven
+    from hpctrain.run.loading.stream_reader_id import stream_part as stream_part
     from hpctrain.run.run import Run as Run
-    from hpctrain.run.stream_reader_id import stream_part as stream_part
-    from hpctrain.signing import verify_signature as verify_signature
-    from hpctrain.tracing.torch_deferred_init import deferred_init as deferred_init
+    from hpctrain.security.signing import verify_signature as verify_signature
+    from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init as deferred_init
     from hpctrain.train.fit import fit as fit
     from hpctrain.train.initial_weights import load_weights as load_weights
     from hpctrain.train.task import Callback as Callback
@@ -93,7 +93,7 @@ _HOMES = {
     "row": "hpctrain.parallel.tensor.placements",
     "split": "hpctrain.parallel.tensor.placements",
     "cross_entropy": "hpctrain.parallel.tensor.torch_split_classes",
-    "deferred_init": "hpctrain.tracing.torch_deferred_init",
+    "deferred_init": "hpctrain.torch_support.tracing.torch_deferred_init",
     "close": "hpctrain.parallel.distribute",
     "consensus": "hpctrain.parallel.distribute",
     "distribute": "hpctrain.parallel.distribute",
@@ -107,13 +107,13 @@ _HOMES = {
     "Plan": "hpctrain.parallel.plan",
     "uneven": "hpctrain.parallel.uneven",
     "Run": "hpctrain.run.run",
-    "stream_part": "hpctrain.run.stream_reader_id",
+    "stream_part": "hpctrain.run.loading.stream_reader_id",
     "Task": "hpctrain.train.task",
     "Callback": "hpctrain.train.task",
     "fit": "hpctrain.train.fit",
     "load_weights": "hpctrain.train.initial_weights",
     "load_model": "hpctrain.train.trained_model",
-    "verify_signature": "hpctrain.signing",
+    "verify_signature": "hpctrain.security.signing",
     "__version__": "hpctrain.version",
 }
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Sequence
 from difflib import get_close_matches
 
+from hpctrain.base.printable import say
 from hpctrain.errors import InputError
-from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _COMMANDS = {

@@ -14,15 +14,15 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from hpctrain.encryption.cipher import MAGIC, EncryptingWriter
-from hpctrain.encryption.data_folder import OWN_FILES, FileContent, write_folder
-from hpctrain.encryption.keys import KeySource
+from hpctrain.base.formatting import count, size
+from hpctrain.base.printable import say
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, InputError
-from hpctrain.formatting import count, size
 from hpctrain.job.arguments import Parser
 from hpctrain.launch.environment import crypt4gh_passphrase
 from hpctrain.launch.user_key import key_source
-from hpctrain.printable import say
+from hpctrain.security.cipher import MAGIC, EncryptingWriter
+from hpctrain.security.data_folder import OWN_FILES, FileContent, write_folder
+from hpctrain.security.keys import KeySource
 
 _DESCRIPTION = """\
 Encrypt a file, or all files of a folder, into a new folder. They keep their names:

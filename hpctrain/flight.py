@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.comm.flight_log import OPEN, UNDER_WAY, FlightLog, Record, read_all
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser
-from hpctrain.printable import say
 from hpctrain.resilience.rank_status import RankStatus
 from hpctrain.resilience.stall_report import RanksView, states
 from hpctrain.run_dir.find_run import find_run

@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.backup.commands import replace_wrapped_key
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.user_key import source_for
-from hpctrain.printable import say
+from hpctrain.run.backup.commands import replace_wrapped_key
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import read_json_object, write_json
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.limits import check_flags
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.local_launch import start_local_ranks
 from hpctrain.launch.mismatch import check_local_launch
 from hpctrain.launch.preload import imports_of_program, run_program
-from hpctrain.printable import say
 
 _USAGE = """\
 usage: python -m hpctrain.local -n N SCRIPT.py [ARGUMENT ...]
@@ -58,7 +58,7 @@ def _start(words: Sequence[str], size: int) -> int:
 
 def _imports_of_job(arguments: Sequence[str], size: int) -> list[str]:
     from hpctrain.job.command_line import parse
-    from hpctrain.start.load import load_continued
+    from hpctrain.run.start.load import load_continued
     from hpctrain.train.imports import imports_of_job
 
     try:

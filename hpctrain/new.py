@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
 from hpctrain.job.describe import nearest
-from hpctrain.printable import say
-from hpctrain.whole_file import write_whole
 
 _PACKAGE = Path(__file__).parent
 # setup.py puts the examples into the package. In a checkout they lie beside it.

@@ -12,19 +12,19 @@ from heapq import nsmallest
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from hpctrain.base.formatting import columns, count, duration, interval, percent, rate, size
+from hpctrain.base.printable import say
 from hpctrain.comm.rank_ranges import ranges
 from hpctrain.errors import HpctrainError, InputError, is_out_of_memory
-from hpctrain.formatting import columns, count, duration, interval, percent, rate, size
 from hpctrain.job.arguments import Parser, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import load_job
 from hpctrain.launch.user_key import keyring_of
-from hpctrain.printable import say
 
 if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.costs.mesh_step import MeshStep
     from hpctrain.job.settings import Job
-    from hpctrain.schedules.cut import BlockCost
+    from hpctrain.layout.schedules.cut import BlockCost
     from hpctrain.train.forecast.node_model import NodeModel
     from hpctrain.train.forecast.step_forecast import JobForecast
 
@@ -262,7 +262,7 @@ def _way(source: int, dest: int) -> str:
 
 
 def _schedule(job: Job, step: MeshStep) -> Iterator[str]:
-    from hpctrain.schedules.draw import draw
+    from hpctrain.layout.schedules.draw import draw
 
     waits = percent(step.timeline.bubble)
     kind = f"{job.parallel.schedule}, {step.schedule.micro_batches} micro-batches"

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
-from hpctrain.printable import say
-from hpctrain.signing import signer, verify_signature, write_key_pair
+from hpctrain.security.signing import signer, verify_signature, write_key_pair
 
 _DESCRIPTION = """\
 Sign a file of weights, the folder of a model or a finished run, and verify it. No network is used:

@@ -10,6 +10,8 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import EnvironmentProblem, HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse, refuse_credentials
@@ -34,13 +36,11 @@ from hpctrain.launch.slurm.snapshot import take_snapshot
 from hpctrain.launch.supervision import Orders
 from hpctrain.launch.user_key import checked_keyring
 from hpctrain.launch.user_script import UserScript, split_script
-from hpctrain.printable import say
 from hpctrain.run.reporters.exports import check_installed
+from hpctrain.run.start.load import load_continued
+from hpctrain.run.start.request import Command, StartRequest
+from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.run_dir import RUNS, RunDir
-from hpctrain.start.load import load_continued
-from hpctrain.start.request import Command, StartRequest
-from hpctrain.start.search import RunSearch
-from hpctrain.whole_file import read_json_object
 
 _DESCRIPTION = """\
 Check a job, show its batch script, and put it into Slurm's queue:

@@ -35,7 +35,7 @@ from benchmarks.harness.result_files import (
     read_measurements,
     result_files,
 )
-from hpctrain.formatting import interval, seconds
+from hpctrain.base.formatting import interval, seconds
 
 TEXT = "data.source=stdlib data.test_fraction=0.002"
 # The model, the global batch, and the steps of a run.

@@ -78,7 +78,7 @@ def _settings(way: str) -> list[str]:
 
 def _train(world: World, settings: Sequence[str], run_dir: Path) -> dict[str, Any]:
     """What one run has taken and measured. All ranks."""
-    from hpctrain.start.load import load_continued
+    from hpctrain.run.start.load import load_continued
     from hpctrain.train.forecast.strategy_candidates import in_words
     from hpctrain.train.run import run_job, run_of
 

@@ -78,7 +78,7 @@ def with_hpctrain(asked: argparse.Namespace, meter: Meter) -> float:
     import hpctrain
     from hpctrain.launch.world import joined_world
     from hpctrain.pretrained.torch_causal_lm import CausalLM
-    from hpctrain.start.load import load_continued
+    from hpctrain.run.start.load import load_continued
     from hpctrain.train.run import run_job, run_of
 
     losses = []

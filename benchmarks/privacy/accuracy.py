@@ -16,7 +16,7 @@ from benchmarks.harness.machine import ROOT
 from benchmarks.harness.page import aligned, page
 from benchmarks.harness.result_files import read_environment, read_measurements, result_files
 from hpctrain.launch.world import joined_world
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 JOB = "jobs/digits_mlp.toml"

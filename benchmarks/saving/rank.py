@@ -15,9 +15,9 @@ from benchmarks.harness.samples import Sample, append_samples
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import save as save_checkpoint
 from hpctrain.checkpoint.snapshot import Held
-from hpctrain.encryption.cipher import SecretKey
 from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
+from hpctrain.security.cipher import SecretKey
 
 LAYERS, WIDTH = 24, 1024
 KINDS = "model/", "optimizer/first.", "optimizer/second."

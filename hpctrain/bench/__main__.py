@@ -7,11 +7,11 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from hpctrain.base.printable import say
 from hpctrain.bench.arguments import BenchOptions, parse
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.environment import detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.printable import say
 from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 
 if TYPE_CHECKING:

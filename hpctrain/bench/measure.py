@@ -9,12 +9,12 @@ from functools import partial
 
 import numpy as np
 
+from hpctrain.base.formatting import binary_size
 from hpctrain.bench.operations import MeasuredOperation, Way, operation
 from hpctrain.bench.pattern import Pattern, num_wrong
 from hpctrain.bench.race import FEWEST_ROUNDS, Time, race
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
-from hpctrain.formatting import binary_size
 
 BUFFERS = 3
 """Memory that a call needs on a rank, in buffers: its own, a copy to receive into, and its part of shared memory."""

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hpctrain.base.formatting import binary_size
+from hpctrain.base.plotting import drawable, plain_matplotlib
 from hpctrain.collectives.tuning.table import TuningTable
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.formatting import binary_size
-from hpctrain.plotting import drawable, plain_matplotlib
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from hpctrain.base.formatting import binary_size
 from hpctrain.bench.link_fit import LinkFit
 from hpctrain.bench.measure import ResultRow
 from hpctrain.collectives.tuning.table import TuningTable
 from hpctrain.collectives.tuning.thresholds import Thresholds
-from hpctrain.formatting import binary_size
 
 HEADER = f"""\
 #{"size":>11} {"count":>10} {"type":>8} {"redop":>5}  {"algorithm":<18} {"time":>10} {"":>5} {"algbw":>8} {"busbw":>8} \

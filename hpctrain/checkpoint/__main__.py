@@ -10,10 +10,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.base.printable import encodable, one_line, say
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import AuthenticationError, CheckpointError, HpctrainError, InputError
-from hpctrain.printable import encodable, one_line, say
 
 if TYPE_CHECKING:  # --help loads no NumPy
     from hpctrain.checkpoint.reader import Checkpoint
@@ -134,14 +134,14 @@ def _show(given: Namespace) -> int:
 
 
 def _prune(given: Namespace) -> int:
-    from hpctrain.backup.commands import prune_run
+    from hpctrain.run.backup.commands import prune_run
 
     prune_run(given.path, given.keep, is_dry_run=given.dry_run, key_file=given.key_file)
     return 0
 
 
 def _restore(given: Namespace) -> int:
-    from hpctrain.backup.restore_command import restore_run
+    from hpctrain.run.backup.restore_command import restore_run
 
     restore_run(given.backup, given.path, given.run, given.step)
     return 0

@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import write_json, write_whole
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import CheckpointError, InputError
-from hpctrain.whole_file import write_json, write_whole
 
 NAME = "best.json"
 FORMAT = 1

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.whole_file import room_for, whole_file, why_not_written
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import encode_tensors, num_bytes
 from hpctrain.checkpoint.weights import TreeTensor, tree_tensors, weight_arrays
 from hpctrain.errors import CheckpointError
 from hpctrain.layout.shards import whole
-from hpctrain.whole_file import room_for, whole_file, why_not_written
 
 
 class _Array:

@@ -4,7 +4,7 @@
       step-00000100/                      a checkpoint; `manifest` describes its files
       .step-00000200.1f3a.partial/        a draft, or left by a writer that died
       .step-00000100.9c04.replaced/       moved aside briefly for a new step-00000100
-      wrapped-key.json                    in an encrypted run: see `encryption/keys.py`
+      wrapped-key.json                    in an encrypted run: see `security/keys.py`
 
 A directory gets its final name by one rename, after every byte of it has been synced. One job writes into a run's
 directory; any number may read.
@@ -24,10 +24,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from hpctrain.base.whole_file import room_for, why_not_written
 from hpctrain.checkpoint.storage import NewFile
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.keys import WRAPPED_KEY
-from hpctrain.whole_file import room_for, why_not_written
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.keys import WRAPPED_KEY
 
 WRITE_BACK_BYTES = 4 * 2**20
 """The disk starts to write each time a file has grown by this much, while the rest is hashed."""

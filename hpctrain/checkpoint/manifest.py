@@ -20,7 +20,7 @@ one is incomplete. It contains:
     arrays, cuts   the dtype and shape of each array, and the positions and files of its parts: see `cuts`
     checksum       SHA-256 of all of the above, to distinguish a damaged manifest from a damaged file
 
-Format 4 is that of encrypted checkpoints. Each other file is one message of `encryption/cipher.py`, whose tags replace
+Format 4 is that of encrypted checkpoints. Each other file is one message of `security/cipher.py`, whose tags replace
 its SHA-256. Before `checksum`, the manifest has:
 
     save            a random name of this save. With step and file name, it is the context of each message
@@ -39,9 +39,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from hpctrain.checkpoint.storage import Storage
-from hpctrain.encryption.cipher import Context, SecretKey
-from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import AuthenticationError, CheckpointError
+from hpctrain.security.cipher import Context, SecretKey
+from hpctrain.security.keys import WRAPPED_KEY
 from hpctrain.version import __version__
 
 NAME = "manifest.json"

@@ -8,7 +8,7 @@
 The two slots take turns. A rank removes its index before it overwrites a slot, and does not touch the other slot until
 all ranks have completed this one. Files are written, not mapped: a full /dev/shm is an error, not a SIGBUS.
 
-In an encrypted run, each index and each part of an array is one message of `encryption/cipher.py`.
+In an encrypted run, each index and each part of an array is one message of `security/cipher.py`.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.base.formatting import size
 from hpctrain.checkpoint.background import spare_bytes
 from hpctrain.checkpoint.cuts import StoredArray
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held, row_pieces
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, num_bytes, read_box
 from hpctrain.comm.communicator import Communicator
-from hpctrain.encryption.cipher import Context, SecretKey, encrypted_size
 from hpctrain.errors import AuthenticationError, CheckpointError
-from hpctrain.formatting import size
 from hpctrain.layout.shards import Shard, Slices, moved, overlap, whole
+from hpctrain.security.cipher import Context, SecretKey, encrypted_size
 
 FORMAT = 1
 _SLOTS = (0, 1)

@@ -19,10 +19,10 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Location, Storage
 from hpctrain.checkpoint.tensor_file import PIECE_BYTES, find_tensors, read_box
 from hpctrain.comm.communicator import Communicator
-from hpctrain.encryption.cipher import SecretKey
 from hpctrain.errors import AuthenticationError, CheckpointError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.layout.shards import Slices, moved, overlap, whole
+from hpctrain.security.cipher import SecretKey
 
 _MOST_OPEN_FILES = 32
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol
 
-from hpctrain.encryption.cipher import SecretKey
+from hpctrain.security.cipher import SecretKey
 
 Location = Path | str
 """Where a checkpoint is, for the user."""

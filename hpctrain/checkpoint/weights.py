@@ -15,7 +15,7 @@ EMA = "ema"
 
 
 class TreeTensor(NamedTuple):
-    """A tensor of a model that is saved as a tree: see `run/state_tree.py`. With 16 bits, its array holds bytes."""
+    """A tensor of a model that is saved as a tree (`saving/state_tree.py`). With 16 bits, its array holds bytes."""
 
     array: str
     dtype: str

@@ -22,8 +22,8 @@ from hpctrain.checkpoint.manifest import file_context
 from hpctrain.checkpoint.snapshot import CheckpointSnapshot, Held
 from hpctrain.checkpoint.storage import NewFile, Storage
 from hpctrain.checkpoint.tensor_file import encode_tensors
-from hpctrain.encryption.cipher import encrypted_size
 from hpctrain.errors import CheckpointError
+from hpctrain.security.cipher import encrypted_size
 
 
 @dataclass(frozen=True)

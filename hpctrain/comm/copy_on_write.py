@@ -16,7 +16,7 @@ from functools import cache
 
 import numpy as np
 
-from hpctrain.system_calls import FileMapping
+from hpctrain.base.system_calls import FileMapping
 
 _PAGEMAP = "/proc/self/pagemap"  # eight bytes for each page of this process; see proc(5)
 _OWN_COPY = (0b100, 0b010)  # highest bits of an entry: in memory or swapped out, and not a page of a file

@@ -27,9 +27,9 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from hpctrain.base.system_calls import FileMapping, memfd_create
 from hpctrain.comm.available_memory import cgroup_room, node_room
 from hpctrain.errors import SharedMemoryError
-from hpctrain.system_calls import FileMapping, memfd_create
 
 Backing = Callable[[], tuple[int, str]]
 """Creates an empty file in memory: its descriptor, and the path by which the other ranks open it."""

@@ -21,9 +21,9 @@ from hpctrain.costs.traffic import Allocation, Load, Traffic, all_to_all, traffi
 from hpctrain.errors import SettingsError
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, LayerExchange, Sum
 from hpctrain.layout.mesh import Mesh
-from hpctrain.schedules.cut import BlockCost, times_of
-from hpctrain.schedules.schedule import Schedule
-from hpctrain.schedules.simulate import Timeline, peak_activations, simulation_of
+from hpctrain.layout.schedules.cut import BlockCost, times_of
+from hpctrain.layout.schedules.schedule import Schedule
+from hpctrain.layout.schedules.simulate import Timeline, peak_activations, simulation_of
 
 HIDDEN_SHARE = 0.5
 """Fraction of the last backward pass in which gradients can be sent: the first are complete only after a while.

@@ -8,7 +8,7 @@ from typing import Any
 
 from hpctrain.costs.links import Link, Links
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, LayerExchange, Sum
-from hpctrain.schedules.cut import BlockCost
+from hpctrain.layout.schedules.cut import BlockCost
 
 _EXCHANGES = {kind.__name__: kind for kind in (Sum, AllToAll, Borders)}
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hpctrain.base.formatting import count, size
 from hpctrain.data.sources.categories import Categories
 from hpctrain.data.sources.names import shown
 from hpctrain.data.sources.source import Source
 from hpctrain.errors import MemoryShortage
-from hpctrain.formatting import count, size
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Data

@@ -19,7 +19,7 @@ from hpctrain.data.dataset import Preparation
 from hpctrain.data.sources.files import reading
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
-from hpctrain.encryption.cipher import SecretKey
+from hpctrain.security.cipher import SecretKey
 
 STATE_FORMAT = 1
 

@@ -7,10 +7,10 @@ import sys
 from collections.abc import Sequence
 from textwrap import fill
 
+from hpctrain.base.printable import say
 from hpctrain.doctor.checks import Finding, Status, diagnose, launcher
 from hpctrain.doctor.diagnostics import Diagnostics, collect_diagnostics
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.printable import say
 from hpctrain.version import __version__
 
 _USAGE = """\

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
+from hpctrain.base.formatting import count
 from hpctrain.comm.rank_ranges import named
 from hpctrain.doctor.diagnostics import Diagnostics
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.formatting import count
 from hpctrain.launch.environment import LOCAL
 from hpctrain.launch.host import by_node
 from hpctrain.launch.mismatch import check_before_start, check_world

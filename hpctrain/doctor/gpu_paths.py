@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpctrain.arrays.library import library_of
+from hpctrain.base.formatting import binary_size, number
+from hpctrain.base.printable import say
 from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import listed_by_rank, named
 from hpctrain.doctor.checks import Finding, Status
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.formatting import binary_size, number
 from hpctrain.launch.cuda_probe import prove_cuda_aware
-from hpctrain.printable import say
 
 _PATHS = "nccl", "cuda_aware", "staged"
 _LENGTHS = 1001, 25 * 2**18  # libraries send short arrays in another way; the last is a bucket of gradients

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from hpctrain.base.url import is_url
 from hpctrain.job.composition import check_composition
 from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.pretrained import OF_PRETRAINED, check_pretrained
@@ -15,7 +16,6 @@ from hpctrain.job.problem import Problem
 from hpctrain.job.sections.training import EarlyStopping
 from hpctrain.job.settings import Data, Job, Model
 from hpctrain.job.unused import is_set
-from hpctrain.url import is_url
 
 # Sources that do not read files, and the source that is probably intended if a path is given.
 _WITHOUT_FILES = {"digits": "csv", "stdlib": "text", "functions": "text", "burgers": "npy"}

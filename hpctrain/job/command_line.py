@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from hpctrain.base.url import without_credentials
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting
-from hpctrain.url import without_credentials
 
 _FLAGS = {"-h": "help", "--help": "help", "--version": "version"}
 

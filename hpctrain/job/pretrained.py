@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.url import is_url
 from hpctrain.job.problem import Problem
 from hpctrain.job.settings import Job
-from hpctrain.url import is_url
 
 OF_PRETRAINED = frozenset(
     {

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from hpctrain.base.url import without_credentials
 from hpctrain.errors import SettingsError
-from hpctrain.url import without_credentials
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Job

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from hpctrain.access import Access
+from hpctrain.base.url import without_credentials
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import sections
 from hpctrain.job.limits import too_large_to_show
 from hpctrain.job.settings import Job
-from hpctrain.url import without_credentials
+from hpctrain.security.access import Access
 
 FORMAT = 1
 

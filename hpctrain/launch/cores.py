@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from fractions import Fraction
 from pathlib import Path
 
+from hpctrain.base.formatting import count
 from hpctrain.comm.numa import own_cores
-from hpctrain.formatting import count
 from hpctrain.launch.ancestors import ancestors
 
 

@@ -26,9 +26,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import read_json_object, why_not_written
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.launch.environment import slurm_job_id, slurm_restarts
-from hpctrain.whole_file import read_json_object, why_not_written
 
 LOCK = ".lock"
 SECONDS_FOR_THE_DYING = 5.0

@@ -10,11 +10,11 @@ from functools import cache
 from importlib import metadata
 from typing import Any
 
+from hpctrain.base.url import without_credentials
 from hpctrain.comm.communicator import Communicator
 from hpctrain.launch.cores import usable_cores
 from hpctrain.launch.environment import Launcher, recorded
 from hpctrain.launch.host import by_node, gather_hosts
-from hpctrain.url import without_credentials
 from hpctrain.version import __version__
 
 _PACKAGES = (

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from hpctrain.base.printable import say
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.comm.local.memory import LocalProcess, MappedMemory, create
 from hpctrain.errors import InputError, Preempted
@@ -23,7 +24,6 @@ from hpctrain.launch.environment import become_local_process, with_local_process
 from hpctrain.launch.preload import preload_for_fork
 from hpctrain.launch.startup import count_launcher, process_age_seconds
 from hpctrain.launch.supervision import tell_failure
-from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
 
 SECONDS_FOR_THE_OTHERS = 3.0

@@ -21,8 +21,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.launch.environment import supervision_variables
-from hpctrain.whole_file import read_json_object, write_json
 
 _FILES_OF_MPICH = re.compile(r" (/dev/shm/mpich_\w+)$", re.MULTILINE)
 PROGRESS = struct.Struct("=qq")

@@ -6,16 +6,16 @@ from contextlib import suppress
 from os.path import expanduser
 from pathlib import Path
 
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.data_folder import EncryptedFolder
-from hpctrain.encryption.keyring import Keyring
-from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
+from hpctrain.base.url import is_url
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import AuthenticationError, SettingsError
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.environment import key_variables
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.url import is_url
-from hpctrain.whole_file import read_json_object
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.data_folder import EncryptedFolder
+from hpctrain.security.keyring import Keyring
+from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped, write_wrapped
 
 
 def key_source(file: str | Path = "", command: str = "") -> KeySource:

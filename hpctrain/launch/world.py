@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
+from hpctrain.base.printable import say
 from hpctrain.errors import DeadlockError, SettingsError
 from hpctrain.launch.cores import cores_together, notes_on_cores, set_threads, share_of_cores, usable_cores
 from hpctrain.launch.environment import (
@@ -28,7 +29,6 @@ from hpctrain.launch.mismatch import check_before_start, check_world
 from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.launch.startup import Startup
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
 
 if TYPE_CHECKING:

@@ -7,10 +7,6 @@ from functools import partial
 from math import prod
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.layers.blocks import LayerBlocks, NewBuilder
-from hpctrain.layers.builder import NnBuilder, TorchBuilder
-from hpctrain.layers.spec import LayerSpec, Shape
-from hpctrain.layers.split import SplitModel
 from hpctrain.models.built_in.autoencoder import autoencoder
 from hpctrain.models.built_in.cnn import cnn
 from hpctrain.models.built_in.gan import gan
@@ -20,6 +16,10 @@ from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.tree_lstm import tree_lstm
 from hpctrain.models.built_in.unet import unet
 from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
+from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
+from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
+from hpctrain.models.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.split import SplitModel
 from hpctrain.models.model_size import ModelSize, SizeCheck, size_of_layers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
@@ -129,7 +129,7 @@ def own_module(
     from hpctrain.models.factory import call_factory
     from hpctrain.nn.torch_dropout import replace_dropout
     from hpctrain.nn.torch_transformer import mark_tables
-    from hpctrain.tracing.torch_deferred_init import stand_in
+    from hpctrain.torch_support.tracing.torch_deferred_init import stand_in
 
     torch_dtype = getattr(torch, dtype)
     model = call_factory(

@@ -45,7 +45,7 @@ def call_factory(
     import torch
 
     from hpctrain.models.torch_weight_count import checked_model
-    from hpctrain.tracing.torch_deferred_init import deferred_init
+    from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init
 
     factory = find_function("model.factory", settings.factory)
     arguments = _arguments(factory, settings, {"input_shape": input_shape, "num_outputs": num_outputs})

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import prod
 
-from hpctrain.layers.blocks import count_weights
-from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.blocks import count_weights
+from hpctrain.models.layers.spec import LayerSpec, Shape
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Parameter

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.keyed_random import keep_mask, name_key, uniform
-from hpctrain.nn.torch_autograd import eager
+from hpctrain.torch_support.torch_autograd import eager
 
 KeyOfCall = Callable[[object], Sequence[int] | None]
 """Returns the key of the next call of this layer, if it has one."""

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 
 from hpctrain.nn.experts import BALANCE, ExpertAxis, num_places, shapes_of_perceptrons
-from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.nn.torch_transformer import GELU
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
 
 class Experts(torch.nn.Module):

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
 
 PROFILED = "numpy.matmul "
 """The name of NumPy's products in a profile of torch, before their sizes."""

@@ -10,7 +10,7 @@ from torch._C._functorch import is_legacy_batchedtensor
 from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
 
 _IDENTITY = Operator()
 

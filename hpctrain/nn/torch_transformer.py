@@ -11,8 +11,8 @@ import torch
 
 from hpctrain.nn.activation import GELU_CUBIC, GELU_SLOPE
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.torch_autograd import is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.torch_support.torch_autograd import is_transformed, refuse_second_derivative
 
 
 class Positions(torch.nn.Module):

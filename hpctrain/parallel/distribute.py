@@ -265,7 +265,7 @@ def _is_deferred(model: Any) -> bool:
     """Whether `deferred_init` has left some weights without memory."""
     if not is_torch(model):
         return False
-    from hpctrain.tracing.torch_deferred_init import without_memory
+    from hpctrain.torch_support.tracing.torch_deferred_init import without_memory
 
     return bool(without_memory(model))
 
@@ -273,8 +273,8 @@ def _is_deferred(model: Any) -> bool:
 def _materialize(model: Any, optimizer: Any) -> None:
     """Allocate all weights that `deferred_init` has left without memory."""
     if is_torch(model):
-        from hpctrain.tracing.torch_deferred_init import materialize
-        from hpctrain.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
+        from hpctrain.torch_support.tracing.torch_deferred_init import materialize
+        from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
 
         materialize(model.parameters())
         repeat_initial_state(one_or_more(optimizer))

@@ -24,6 +24,12 @@ from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.buckets import DEVICE_ALIGNMENT, BucketParameter, Slot, cut_buckets, padded
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import Parts, num_holders
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate
+from hpctrain.layout.schedules.instructions import Backward, BackwardWeight, Instruction
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.placement import Placement
+from hpctrain.layout.schedules.schedule import Schedule, forward_only
 from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
 from hpctrain.parallel.data.hybrid_transport import HybridTransport
@@ -35,12 +41,6 @@ from hpctrain.parallel.model_channels import ModelChannel
 from hpctrain.parallel.pipeline.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
-from hpctrain.schedules.gpipe_1f1b import accumulate
-from hpctrain.schedules.instructions import Backward, BackwardWeight, Instruction
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.placement import Placement
-from hpctrain.schedules.schedule import Schedule, forward_only
 
 SLICE_BYTES = 256 * 1024
 """Of a bucket, for each rank of a node: a rank needs a page table for each slice that it reads, however short."""

@@ -15,10 +15,10 @@ import numpy as np
 
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.data.batch import Batch
+from hpctrain.layout.schedules.instructions import Instruction
 from hpctrain.parallel.pipeline.executor import Chunks, Executor
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.schedules.instructions import Instruction
 
 Timed = Callable[[Iterable[Instruction]], Iterable[Instruction]]
 """Yields the instructions of a schedule, each of which is executed before the next one is taken."""

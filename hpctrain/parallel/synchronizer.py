@@ -22,6 +22,7 @@ import numpy as np
 from hpctrain.arrays.host_transfers import as_scalar
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
+from hpctrain.layout.schedules.instructions import Reduce
 from hpctrain.parallel.adapters import trainable_of
 from hpctrain.parallel.checks.agreement import OptionAgreement
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
@@ -54,7 +55,6 @@ from hpctrain.parallel.trainable import (
     one_or_more,
     refuse_pass,
 )
-from hpctrain.schedules.instructions import Reduce
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel

@@ -20,6 +20,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
 from hpctrain.layout.parts import Parts, held_shape
+from hpctrain.layout.schedules.cut import chunk_ranges, cut_evenly
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.torch_dropout import convert_dropout, unkey_dropout
 from hpctrain.nn.torch_operator import torch_axis
@@ -41,10 +42,15 @@ from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
 from hpctrain.parallel.tensor.torch_placed_names import without_tied
 from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.parallel.trainable import SplitLayers
-from hpctrain.schedules.cut import chunk_ranges, cut_evenly
-from hpctrain.tracing.torch_deferred_init import materialize, stand_in, standing_in, why_whole, without_memory
-from hpctrain.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.tracing.torch_deferred_init import (
+    materialize,
+    stand_in,
+    standing_in,
+    why_whole,
+    without_memory,
+)
+from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 
 def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, LayerPlacement]:

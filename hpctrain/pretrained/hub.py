@@ -9,11 +9,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.url import without_credentials
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import EnvironmentProblem, HpctrainError, ModelError, SettingsError, is_out_of_memory
 from hpctrain.job.settings import Model
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.url import without_credentials
-from hpctrain.whole_file import read_json_object
 
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _SMALL_FILES = ("*.json", "*.txt", "*.model", "*.jinja")

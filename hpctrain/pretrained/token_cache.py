@@ -30,14 +30,14 @@ from zlib import crc32
 
 import numpy as np
 
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.data.sources.files import Place, num_bytes
-from hpctrain.encryption.array import EncryptedArray
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.keyring import Keyring
 from hpctrain.errors import AuthenticationError, EnvironmentProblem
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.records import CorpusRecord, reading
-from hpctrain.whole_file import why_not_written
+from hpctrain.security.array import EncryptedArray
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.keyring import Keyring
 
 FORMAT = 1
 _FILES = ("tokens.int32", "ends.int64", "labels.int32")

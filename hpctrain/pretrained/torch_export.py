@@ -16,6 +16,7 @@ import torch
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.library import dtype_name
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import encode_tensors
 from hpctrain.errors import CheckpointError, InputError
@@ -25,9 +26,8 @@ from hpctrain.pretrained.torch_lazy_tensor import LazyTensor, Recent, values_of
 from hpctrain.pretrained.torch_task import Classifier
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.tracing.torch_deferred_init import deferred_values, is_deferred
+from hpctrain.torch_support.tracing.torch_deferred_init import deferred_values, is_deferred
 from hpctrain.train.tasks.torch_trained_task import load_task
-from hpctrain.whole_file import why_not_written
 
 
 def export_pretrained(checkpoint: Checkpoint, folder: Path, *, adapter: bool, ema: bool) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 Recent = dict[object, list[torch.Tensor]]
 """The results of the last operations that had several, such as the split of a weight into those of each expert."""

@@ -22,7 +22,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import check_installed, commit_of, loading, model_folder, revision_to_load
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.torch_weights import load_unread
-from hpctrain.tracing.torch_deferred_init import defer, materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
 from hpctrain.train.task import Task
 
 _ATTENTION_DROPOUT = ("attn_pdrop", "attention_dropout", "attention_probs_dropout_prob")

@@ -11,13 +11,13 @@ from typing import Any
 
 import torch
 
-from hpctrain.access import Access
 from hpctrain.data.sources.encrypted import share_data_keys
 from hpctrain.data.sources.files import Place
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.pretrained.records import CorpusRecord, blocks_of, corpus_files
 from hpctrain.pretrained.token_cache import Corpus, tokenised
 from hpctrain.pretrained.torch_task import PretrainedTask
+from hpctrain.security.access import Access
 
 _DEFAULT_TOKENS = 1024
 _CHECKED_TOKENS = 7

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.nn.torch_autograd import refuse_second_derivative
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
 _CACHED_ELEMENTS = 2**18
 

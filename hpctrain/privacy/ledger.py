@@ -25,10 +25,10 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.encryption.cipher import SecretKey
+from hpctrain.base.whole_file import whole_file, why_not_written
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.privacy.keystream import Keystream, derive_key
-from hpctrain.whole_file import whole_file, why_not_written
+from hpctrain.security.cipher import SecretKey
 
 FORMAT = 2
 SKETCH_LENGTH = 4

@@ -25,12 +25,12 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError, NonFiniteLossError
 from hpctrain.layout.blocks import block
-from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_clipping import ClippedSum
 from hpctrain.privacy.torch_layer_calls import NotLayerwiseError, layer_calls, output_gradients, watch_layers
 from hpctrain.privacy.torch_noise import add_noise, sketch
 from hpctrain.privacy.torch_other_batches import OtherBatches, rounding_of
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
 LossOfBatch = Callable[[Batch], torch.Tensor]
 """Makes a forward pass, and returns the sum of the losses of its samples."""

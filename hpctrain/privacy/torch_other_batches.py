@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.arrays.nest import arrays_in, map_arrays
-from hpctrain.nn.torch_autograd import eager
+from hpctrain.torch_support.torch_autograd import eager
 
 
 def rounding_of(values: torch.Tensor) -> float:

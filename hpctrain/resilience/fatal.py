@@ -11,8 +11,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
-from hpctrain.printable import say
 from hpctrain.resilience.peers import has_reported
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.whole_file import whole_file
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_log import FILE_BYTES, encode_copy
 from hpctrain.comm.flight_recorder import FlightRecorder
-from hpctrain.whole_file import whole_file
 
 _LOCAL_FILE_SYSTEMS = ("ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
 _LOOK_SECONDS = 5.0

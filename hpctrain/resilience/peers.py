@@ -17,8 +17,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from hpctrain.base.system_calls import pidfd_open
 from hpctrain.errors import CommunicationError
-from hpctrain.system_calls import pidfd_open
 
 if TYPE_CHECKING:
     from hpctrain.comm.communicator import Communicator

@@ -26,10 +26,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.flight_recorder import FlightRecorder
 from hpctrain.errors import CommunicationError, DeadlockError
-from hpctrain.printable import say
 from hpctrain.resilience.rank_status import NUM_BYTES, RankStatus
 from hpctrain.resilience.stall_report import RanksView, device_errors, headline, report, report_of_errors
 from hpctrain.resilience.status_links import StatusLinks, blocks_of, bundle_bytes, ends_of, pack, unpack

@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.run.batch_source import BatchSource, IndexedSource
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
@@ -89,8 +89,8 @@ def batch_source(
     **options: Any,
 ) -> BatchSource:
     """See `Run.loader`. Raises SettingsError and DataError."""
-    from hpctrain.run.torch_reader import SampleReader
-    from hpctrain.run.torch_stream_source import StreamSource, is_stream
+    from hpctrain.run.loading.torch_reader import SampleReader
+    from hpctrain.run.loading.torch_stream_source import StreamSource, is_stream
 
     if isinstance(batch_size, bool) or not isinstance(batch_size, Integral) or batch_size < 1:
         raise SettingsError(f"batch_size is {batch_size!r}, but must be the number of samples of all ranks in a step")

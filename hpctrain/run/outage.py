@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import read_json_object
 
 MOST_STARTS = 5
 """Starts in a row that the store may end before their first step. After the last one the job is not requeued."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpctrain.data.order import SampleOrder
 from hpctrain.errors import SettingsError
-from hpctrain.run.batch_source import LoadedBatch
+from hpctrain.run.loading.batch_source import LoadedBatch
 
 
 @dataclass(eq=False)

@@ -9,19 +9,19 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from hpctrain.access import Access
+from hpctrain.base.printable import say
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.publish import save
-from hpctrain.encryption.keys import read_wrapped
 from hpctrain.errors import HpctrainError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.supervision import OpenedRun, supervision
 from hpctrain.launch.user_key import key_source
 from hpctrain.launch.world import World, join
-from hpctrain.printable import say
+from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.start.evidence import read_evidence
+from hpctrain.security.access import Access
+from hpctrain.security.keys import read_wrapped
 
 
 def rescue(world: World, run: OpenedRun, folder: Path) -> None:

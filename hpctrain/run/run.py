@@ -20,9 +20,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from hpctrain.access import user_name
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.base.formatting import listed
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import finite, json_bytes, write_json, write_whole
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import keep
 from hpctrain.checkpoint.folder import Folder
@@ -34,10 +36,7 @@ from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.rank_ranges import named as named_ranks
 from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.comm.trace_json import Trace, trace_json
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.keyring import Keyring
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
-from hpctrain.formatting import listed
 from hpctrain.job.describe import written
 from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import RunSettings
@@ -49,37 +48,38 @@ from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.printable import say
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run.backup import RunBackup
-from hpctrain.run.checkpoint_saver import CheckpointSaver, Found, Snapshots, find_checkpoint
+from hpctrain.run.backup.run_backup import RunBackup
 from hpctrain.run.device import describe_device, use_torch_device
 from hpctrain.run.gpu import Gpu, use_gpu
-from hpctrain.run.keep_best import BestCheckpoint
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_scalars
-from hpctrain.run.quick_stop import QuickStop
 from hpctrain.run.reporters.build import reporters_of
 from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver, Found, Snapshots, find_checkpoint
+from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.run.saving.quick_stop import QuickStop
+from hpctrain.run.saving.tracked import TrackedState
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
+from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
+from hpctrain.run.start.load import LoadedJob, load_command
+from hpctrain.run.start.request import Command
 from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
 from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.run.tracked import TrackedState
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops
 from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
-from hpctrain.start.advice import SAME_COMMAND, how_to_resume
-from hpctrain.start.load import LoadedJob, load_command
-from hpctrain.start.request import Command
-from hpctrain.whole_file import finite, json_bytes, write_json, write_whole
+from hpctrain.security.access import user_name
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.keyring import Keyring
 
 if TYPE_CHECKING:
     import torch

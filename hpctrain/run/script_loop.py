@@ -20,7 +20,7 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError, Preempted, SettingsError
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.batch_source import BatchSource, Replica, of_all_replicas
+from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
 from hpctrain.run.summary import facts_of_world, summary_of_model

@@ -7,7 +7,7 @@ import socket
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from hpctrain.access import Access
+from hpctrain.base.whole_file import write_json
 from hpctrain.errors import (
     CommunicationError,
     DeadlockError,
@@ -24,10 +24,10 @@ from hpctrain.resilience.fatal import end_for_lost_rank, end_world, exit_code
 from hpctrain.resilience.node_flights import NodeFlights, is_on_local_disk
 from hpctrain.run.outage import GIVEN_UP, earlier_summary, without_progress
 from hpctrain.run.reporters.rank_log import HeldLog, log_file
+from hpctrain.run.start.decision import Start, check_unchanged
+from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.start.decision import Start, check_unchanged
-from hpctrain.start.evidence import read_evidence
-from hpctrain.whole_file import write_json
+from hpctrain.security.access import Access
 
 log = logging.getLogger("hpctrain")
 

@@ -1,4 +1,4 @@
-"""`Starter`: carries out the decision of `hpctrain.start` in the run directory.
+"""`Starter`: carries out the decision of `hpctrain.run.start` in the run directory.
 
 A directory that holds a run stays as it is until `commit`, which follows the first step or precedes the first save. By
 then model, data and keys have been accepted, so a start that is refused has changed no result.
@@ -13,15 +13,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hpctrain.backup.identity import leave_folder
+from hpctrain.base.whole_file import read_json_object, write_whole
 from hpctrain.checkpoint import best, manifest
 from hpctrain.errors import HpctrainError
+from hpctrain.run.backup.identity import leave_folder
+from hpctrain.run.start.decision import Start, StartKind
+from hpctrain.run.start.evidence import read_evidence
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, new_identity
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.set_aside import later_checkpoints, set_aside
-from hpctrain.start.decision import Start, StartKind
-from hpctrain.start.evidence import read_evidence
-from hpctrain.whole_file import read_json_object, write_whole
 
 
 class Starter:

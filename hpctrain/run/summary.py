@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.comm.rank_ranges import ranges
 from hpctrain.launch.environment import slurm_job_id
 from hpctrain.launch.world import World
@@ -13,7 +14,6 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.outage import STARTS, earlier_summary
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import write_json
 
 _MOST_PLACES = 4  # maximum number of places in a line
 

@@ -16,11 +16,11 @@ from hpctrain.job.problem import settings_error
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
-from hpctrain.run.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
-from hpctrain.run.torch_checksum import checksum
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch, Replica
+from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.torch_reader import SampleRequest
 from hpctrain.run.torch_private_start import start_dp_sgd
-from hpctrain.run.torch_reader import SampleRequest
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer

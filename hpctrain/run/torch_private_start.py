@@ -15,7 +15,7 @@ import torch
 
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
-from hpctrain.run.torch_checksum import checksum
+from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.version import __version__
 
 if TYPE_CHECKING:

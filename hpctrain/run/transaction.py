@@ -6,12 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hpctrain.run.backup import RunBackup
+from hpctrain.run.backup.run_backup import RunBackup
 from hpctrain.run.reporters.reporter import Reporter
+from hpctrain.run.start.request import OPENED
 from hpctrain.run.starter import Starter
 from hpctrain.run.summary import note_backup_error
 from hpctrain.run_dir.identity import NO_STEP
-from hpctrain.start.request import OPENED
 
 if TYPE_CHECKING:
     from hpctrain.run.run import Run

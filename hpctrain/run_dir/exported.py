@@ -7,13 +7,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from hpctrain.access import Access
-from hpctrain.encryption.keys import WRAPPED_KEY
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.errors import CheckpointError, InputError
 from hpctrain.job.record import read_record
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.signing import signer
-from hpctrain.whole_file import why_not_written
+from hpctrain.security.access import Access
+from hpctrain.security.keys import WRAPPED_KEY
+from hpctrain.security.signing import signer
 
 
 @contextmanager

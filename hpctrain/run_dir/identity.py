@@ -13,10 +13,10 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.checkpoint import manifest
 from hpctrain.errors import SettingsError
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import read_json_object, write_json
 
 FORMAT = 1
 NO_STEP = -1

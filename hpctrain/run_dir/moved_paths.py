@@ -6,9 +6,9 @@ import os.path
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.base.url import is_url
 from hpctrain.job.record import JobRecord
 from hpctrain.run_dir.run_dir import RUNS
-from hpctrain.url import is_url
 
 PATH_SETTINGS = (
     "data.path",

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from hpctrain import formatting
+from hpctrain.base import formatting
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import read_json_object, write_json
 
 FORMAT = 1
 

@@ -38,14 +38,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from hpctrain.access import Access
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.storage import Storage
-from hpctrain.encryption.cipher import SecretKey
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Run
 from hpctrain.run_dir.trust import check_owners, check_writers
-from hpctrain.whole_file import why_not_written
+from hpctrain.security.access import Access
+from hpctrain.security.cipher import SecretKey
 
 RUNS = Path("runs")
 """The folder of run directories, in the working directory."""
@@ -180,7 +180,7 @@ class RunDir:
 
     @property
     def backup(self) -> Path:
-        """See `backup/identity.py`."""
+        """See `run/backup/identity.py`."""
         return self.path / "backup.json"
 
     @property

@@ -10,12 +10,12 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.whole_file import link_or_copy, why_not_written
 from hpctrain.checkpoint import best, manifest
-from hpctrain.encryption.keys import WRAPPED_KEY
 from hpctrain.errors import CheckpointError
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.whole_file import link_or_copy, why_not_written
+from hpctrain.security.keys import WRAPPED_KEY
 
 
 def later_checkpoints(run_dir: RunDir, step: int) -> list[str]:

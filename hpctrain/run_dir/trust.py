@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.printable import shell_line
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Run
-from hpctrain.printable import shell_line
 
 
 def check_writers(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError
-from hpctrain.printable import say
 from hpctrain.study.runs.arguments import NewStudy, parse
 from hpctrain.study.runs.commands import ask_old, run_new, submit_new
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.costs.cost_model import Case, StepTime, in_words
 from hpctrain.costs.links import Link
 from hpctrain.costs.strategy import Strategy

@@ -23,8 +23,8 @@ from hpctrain.costs.mesh_step import MeshStep
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.errors import SettingsError
 from hpctrain.job.settings import Parallel
+from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges
 from hpctrain.parallel.plan import Plan, micro_batches_of, schedule_of
-from hpctrain.schedules.cut import BlockCost, chunk_ranges
 from hpctrain.study.least_squares import nonnegative
 
 _PASSES = ("forward", "backward_input", "backward_weight")

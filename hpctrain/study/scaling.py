@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.job.metrics import METRICS
 from hpctrain.study.forecast import Range, Scaling, growth, pays_up_to
 from hpctrain.study.results import StudyRun

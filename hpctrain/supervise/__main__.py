@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse
@@ -20,7 +21,6 @@ from hpctrain.job.load import validate
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes, submitted_job_text
 from hpctrain.launch.user_script import UserScript, split_script
-from hpctrain.printable import say
 from hpctrain.supervise.launch import Program
 from hpctrain.supervise.supervisor import RestartPolicy, Supervisor
 from hpctrain.supervise.sweep import memory_of

@@ -17,13 +17,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.supervision import Supervision
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.sentinel import HEARTBEAT_SECONDS, SentinelStep
 from hpctrain.supervise.sweep import MEMORY, PREFIX, memory_of, sweep
-from hpctrain.whole_file import why_not_written
 
 _LOCK = "lock"
 

@@ -22,9 +22,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.launch.environment import for_launcher, slurm_node
 from hpctrain.launch.slurm_hosts import expand_hosts
-from hpctrain.printable import say
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.supervise.nodes import ask_slurm, step_on_each, still_allocated, this_job
 from hpctrain.supervise.sweep import has_processes, remove_memory

@@ -19,23 +19,23 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from hpctrain.access import Access
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.comm.available_memory import free_memory
 from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.errors import HpctrainError, InputError, Preempted
 from hpctrain.launch.environment import slurm_restarts
 from hpctrain.launch.supervision import OpenedRun, Orders, Supervision, version_of
-from hpctrain.printable import say
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.access import Access
 from hpctrain.supervise.guard import Guard
 from hpctrain.supervise.known_runs import KnownRuns
 from hpctrain.supervise.launch import ForkServer, Launch, Program, RankPlacement
 from hpctrain.supervise.nodes import AllocatedNodes
 from hpctrain.supervise.stalls import StallCheck
 from hpctrain.supervise.sweep import memory_of
-from hpctrain.whole_file import read_json_object, write_json
 
 STARTS_WITHOUT_PROGRESS = 3
 STOPPED, BAD_INPUT, FAILED = Preempted.exit_code, InputError.exit_code, HpctrainError.exit_code

@@ -17,8 +17,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.base.printable import say
 from hpctrain.launch.environment import LAUNCH, slurm_node
-from hpctrain.printable import say
 
 MEMORY = Path("/dev/shm")
 PREFIX = "hpctrain-supervisor-"

@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, Preempted, StoreUnavailableError
 from hpctrain.job.command_line import ParsedArguments, parse
 from hpctrain.launch.environment import LOCAL, Launcher, detect_launcher
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.printable import say
 from hpctrain.resilience.fatal import SECONDS_FOR_RANK_0, end_world
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Job
     from hpctrain.launch.stage.staged import StagedCopies
     from hpctrain.launch.world import World
-    from hpctrain.start.load import LoadedJob
+    from hpctrain.run.start.load import LoadedJob
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -136,7 +136,7 @@ def _start_ranks(job: Job, launcher: Launcher) -> int | None:
 def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) -> LoadedJob:
     from hpctrain.launch.supervision import current_orders
     from hpctrain.run.reporters.exports import check_installed
-    from hpctrain.start.load import load_continued
+    from hpctrain.run.start.load import load_continued
 
     loaded = load_continued(
         request.job,

@@ -17,7 +17,6 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.run.run import Run
 from hpctrain.train.balance import Balance
 from hpctrain.train.build_model import BuiltInWorkload
-from hpctrain.train.built_in_task import BuiltInTask
 from hpctrain.train.engines.build_engine import import_library
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import check_threads
@@ -27,6 +26,7 @@ from hpctrain.train.job_data import JobData
 from hpctrain.train.job_task import JobTask
 from hpctrain.train.resume import position_keys
 from hpctrain.train.task import Task
+from hpctrain.train.tasks.built_in_task import BuiltInTask
 from hpctrain.train.trainer import Trainer
 
 

@@ -17,8 +17,8 @@ from hpctrain.launch.world import init, joined, joined_world
 from hpctrain.models.factory import find_function
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.start.load import LoadedJob, load_command
-from hpctrain.start.request import Command
+from hpctrain.run.start.load import LoadedJob, load_command
+from hpctrain.run.start.request import Command
 from hpctrain.train.deferred_backup import DeferredBackup
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.task import Task, arguments_of

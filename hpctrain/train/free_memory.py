@@ -7,8 +7,8 @@ import resource
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpctrain.base.formatting import count, size
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
-from hpctrain.formatting import count, size
 
 _COUNTED_SHARE = 0.8
 """Fraction of memory for weights, gradients, optimizer state and activations.

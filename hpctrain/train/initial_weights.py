@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpctrain.arrays.library import OnHost
+from hpctrain.base.printable import shell_line
 from hpctrain.checkpoint import manifest, reader
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.checkpoint.weights import describe_weights, weight_arrays
 from hpctrain.comm.communicator import Communicator
-from hpctrain.encryption.keyring import Keyring
-from hpctrain.encryption.keys import read_wrapped
 from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.job.settings import Training
 from hpctrain.layout.rank_group import RankGroup
@@ -25,9 +24,10 @@ from hpctrain.parallel.partial_state import names_of_weights
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.state import ArrayKind, WholeState
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.signing import verify_signature
+from hpctrain.security.keyring import Keyring
+from hpctrain.security.keys import read_wrapped
+from hpctrain.security.signing import verify_signature
 from hpctrain.train.initial_names import ChangedNames, changed_names
 
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt", ".pkl")

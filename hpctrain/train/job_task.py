@@ -15,7 +15,7 @@ from hpctrain.data.loader import Loader
 from hpctrain.data.sources.retries import Retries
 from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.model_state import ModelState
+from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.task import Callback

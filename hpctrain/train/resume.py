@@ -6,13 +6,13 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from hpctrain.base.formatting import listed
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA
 from hpctrain.comm.communicator import Communicator
 from hpctrain.data.fingerprint import differences
 from hpctrain.data.first_release import as_first_release, check_class_order
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.formatting import listed
 from hpctrain.job.record import JobRecord
 from hpctrain.job.settings import Data, Optimizer
 from hpctrain.job.unused import missing_kind

@@ -15,8 +15,8 @@ from hpctrain.launch.world import World
 from hpctrain.run.reporters.picture import write_picture
 from hpctrain.run.reporters.pipeline_grid import draw
 from hpctrain.run.run import Run
+from hpctrain.run.start.load import LoadedJob
 from hpctrain.run.timing.pipeline_bubble import find_bubble
-from hpctrain.start.load import LoadedJob
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
 from hpctrain.train.initial_weights import load_initial_weights

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from hpctrain.base.formatting import listed
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import SettingsError
-from hpctrain.formatting import listed
-from hpctrain.start.load import LoadedJob
+from hpctrain.run.start.load import LoadedJob
 from hpctrain.train.trainer import Trainer
 
 _OF_SWEEPS = ("optimizer.", "schedule.", "model.")

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.start.request import DATA, digest
+from hpctrain.run.start.request import DATA, digest
 
 # An argument may be a whole data set, so only a part of it counts.
 _MOST_ELEMENTS, _MOST_ENTRIES, _MOST_PARTS, _MOST_DEPTH = 4096, 256, 20_000, 5

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.printable import say, shell_line
 from hpctrain.checkpoint import manifest
 from hpctrain.checkpoint.best import best_name
 from hpctrain.checkpoint.reader import Checkpoint, newest, read
@@ -35,11 +36,10 @@ from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.settings import Model
 from hpctrain.launch.user_key import checkpoint_key
 from hpctrain.models.build import build_nn, build_torch
-from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.signing import verify_signature
+from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task
 from hpctrain.train.weights_origin import run_dir_of
 

@@ -26,11 +26,11 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import shards
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.checkpoint_saver import Snapshots
-from hpctrain.run.keep_best import BestCheckpoint
-from hpctrain.run.model_state import ModelState
 from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
 from hpctrain.run.run import Run
+from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.balance import Balance
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData

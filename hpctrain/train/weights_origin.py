@@ -21,13 +21,13 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import tree_prefix
 from hpctrain.data.fingerprint import is_preparation_of
 from hpctrain.data.preparation_file import from_state, read_arrays
-from hpctrain.encryption.keyring import Keyring
-from hpctrain.encryption.keys import read_wrapped
 from hpctrain.errors import CheckpointError, DataError
-from hpctrain.run.model_state import ArraysBelow
 from hpctrain.run.run import Run
-from hpctrain.run.state_tree import decode
+from hpctrain.run.saving.model_state import ArraysBelow
+from hpctrain.run.saving.state_tree import decode
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.keyring import Keyring
+from hpctrain.security.keys import read_wrapped
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ import sys
 import time
 from collections.abc import Sequence
 
+from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.arguments import Parser
-from hpctrain.printable import say
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.watch.snapshot import RunSnapshot, Watcher
 

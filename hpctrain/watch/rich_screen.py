@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from rich.text import Text
 
-from hpctrain import formatting
-from hpctrain.printable import one_line
+from hpctrain.base import formatting
+from hpctrain.base.printable import one_line
 from hpctrain.run.reporters.metric_curves import MetricCurves, metric_curves
 from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.watch.braille import Curve, Scale, draw, fitting_scale

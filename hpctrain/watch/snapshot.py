@@ -12,6 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import HpctrainError, Preempted
 from hpctrain.run.reporters.metric_curves import is_step
 from hpctrain.run.reporters.metric_history import MetricHistory
@@ -20,7 +21,6 @@ from hpctrain.run_dir.restarts import RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.run_log import RunLog, RunStart
 from hpctrain.watch.rank_states import FILES_AT_ONCE, RankReader, RankState
-from hpctrain.whole_file import read_json_object
 
 SILENT_SECONDS = 60.0
 """Seconds without a sign of life after which a run counts as silent."""

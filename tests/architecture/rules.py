@@ -17,37 +17,31 @@ from hpctrain.job.settings import Parallel
 Rule = Callable[[Codebase], Iterator[str]]
 
 # All may import BASE. MAY_IMPORT lists what else each subpackage may import. Imports for type checkers do not count.
-BASE = {"errors", "deprecated", "version", "formatting", "plotting", "printable", "system_calls", "url", "whole_file"}
-BASE |= {"encryption"}
-BASE |= {"access", "signing"}
+BASE = {"errors", "deprecated", "version", "base", "security"}
 MAY_IMPORT = {
-    "encryption": set(),
+    "base": set(),
+    "security": set(),
     "layout": set(),
-    "schedules": {"layout"},
     "job": set(),
     "arrays": {"layout"},
     "comm": {"layout", "arrays"},
-    "costs": {"layout", "schedules", "job", "compress"},
+    "costs": {"layout", "job", "compress"},
     "collectives": {"layout", "arrays", "comm", "costs"},
-    "nn": {"layout", "arrays"},
-    "tracing": {"layout", "arrays"},
-    "optim": {"layout", "arrays"},
+    "nn": {"layout", "arrays", "torch_support"},
+    "torch_support": {"layout", "arrays"},
+    "optim": {"layout", "arrays", "torch_support"},
     "compress": {"layout", "arrays"},
     "data": {"layout", "arrays"},
-    "layers": {"layout", "arrays", "nn", "tracing", "parallel"},
-    "models": {"layout", "arrays", "nn", "tracing", "parallel", "layers"},
+    "models": {"layout", "arrays", "nn", "torch_support", "parallel"},
     "checkpoint": {"layout", "comm"},
     "resilience": {"layout", "comm"},
     "run_dir": {"job", "checkpoint"},
     "launch": {"layout", "arrays", "job", "comm", "collectives", "resilience", "run_dir"},
-    "backup": {"job", "data", "checkpoint", "run_dir", "launch"},
-    "start": {"job", "checkpoint", "run_dir", "launch", "backup"},
-    "privacy": {"layout", "arrays", "job", "comm", "collectives", "nn", "data", "encryption"},
+    "privacy": {"layout", "arrays", "job", "comm", "collectives", "nn", "data", "torch_support"},
     "doctor": {"arrays", "comm", "collectives", "launch"},
     "bench": {"layout", "arrays", "job", "comm", "costs", "collectives", "resilience", "launch"},
     "parallel": {
         "layout",
-        "schedules",
         "arrays",
         "job",
         "comm",
@@ -55,20 +49,30 @@ MAY_IMPORT = {
         "collectives",
         "compress",
         "nn",
-        "tracing",
+        "torch_support",
         "optim",
         "data",
         "launch",
     },
 }
-MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "layers", "models"}
+MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "models"}
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["watch"] = {"job", "comm", "run_dir", "run"}
-MAY_IMPORT["compat"] = {"layout", "arrays", "comm", "collectives", "optim", "checkpoint", "resilience", "launch"}
-COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "backup", "launch", "run_dir"}}
+MAY_IMPORT["compat"] = {
+    "layout",
+    "torch_support",
+    "arrays",
+    "comm",
+    "collectives",
+    "optim",
+    "checkpoint",
+    "resilience",
+    "launch",
+}
+COMMAND_MAY_IMPORT = {"hpctrain.checkpoint.__main__": {"pretrained", "run", "launch", "run_dir"}}
 
 # Slow to import, or not always installed. A module-level import stands only in a file named after the library
 # (torch_engine.py), and such a file is itself imported inside functions.
@@ -101,10 +105,10 @@ WITHOUT_TEXT_OF_USERS = {"hpctrain.doctor.mpi_probe", "hpctrain.job.composition_
 ADAPTERS = "hpctrain.parallel.adapters."
 WORDS_WITHOUT_MEANING = {"util", "utils", "helper", "helpers", "common", "misc"}
 OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
-    *("__init__", "plan", "submit", "train.__main__", "train.run", "start.load"),  # start or describe one
+    *("__init__", "plan", "submit", "train.__main__", "train.run", "run.start.load"),  # start or describe one
     "train.torch_private_job",  # every setting may change a step that is replayed
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
-    *("train.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
+    *("train.tasks.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
     *("train.forecast.workload", "train.tasks.torch_task_workload", "train.tasks.torch_task_model"),  # create its model
     "train.tasks.torch_trained_task",  # creates it again
@@ -120,11 +124,11 @@ OF_ARRAYS = {"nn", "optim"}  # classes for NumPy and CuPy, which torch files may
 def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
     """A subpackage imports only what MAY_IMPORT allows. Files directly in `hpctrain/` are commands: they import all."""
     for module in codebase.modules:
-        if module.subpackage in MAY_IMPORT:
+        if module.subpackage in {*MAY_IMPORT} - {"base"}:
             allowed = BASE | MAY_IMPORT[module.subpackage] | {module.subpackage}
             allowed |= COMMAND_MAY_IMPORT.get(module.name, set())
         elif module.subpackage in BASE:
-            allowed = {module.subpackage, "errors", "printable"}
+            allowed = {module.subpackage, "errors", "base"}
         elif module.name.count(".") > 1 or (module.is_package and module.subpackage):
             yield f"{module.name}: the subpackage {module.subpackage} is not in MAY_IMPORT"
             continue
@@ -211,7 +215,7 @@ def output_is_printable(codebase: Codebase) -> Iterator[str]:
         for node in ast.walk(module.tree) if module.name not in WITHOUT_TEXT_OF_USERS else ():
             match node:
                 case ast.Name(id="print") | ast.Attribute(value=ast.Attribute(attr="stdout" | "stderr"), attr="write"):
-                    yield f"{module.name}:{node.lineno}: print with hpctrain.printable.say"
+                    yield f"{module.name}:{node.lineno}: print with hpctrain.base.printable.say"
 
 
 def nothing_is_global(codebase: Codebase) -> Iterator[str]:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.scaling import Estimate
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from hpctrain.base.formatting import size
 from hpctrain.errors import MeshError
-from hpctrain.formatting import size
 from hpctrain.job.load import load_parallel
 from hpctrain.parallel.plan import Plan
 from hpctrain.plan import main

@@ -9,7 +9,7 @@ import matplotlib
 import pytest
 from matplotlib.font_manager import fontManager
 
-from hpctrain.plotting import drawable, plain_matplotlib
+from hpctrain.base.plotting import drawable, plain_matplotlib
 from hpctrain.run.reporters.picture import new_figure, write_picture
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.printable import one_line, printable, say, shell_line
+from hpctrain.base.printable import one_line, printable, say, shell_line
 
 
 @pytest.mark.parametrize(

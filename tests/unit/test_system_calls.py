@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpctrain import system_calls
-from hpctrain.system_calls import FileMapping, memfd_create
+from hpctrain.base import system_calls
+from hpctrain.base.system_calls import FileMapping, memfd_create
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.url import is_url, secret_words, without_credentials
+from hpctrain.base.url import is_url, secret_words, without_credentials
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from hpctrain.base.whole_file import whole_file, write_json
 from hpctrain.errors import HpctrainError
-from hpctrain.whole_file import whole_file, write_json
 
 
 def test_a_file_is_there_when_it_is_whole(tmp_path: Path) -> None:

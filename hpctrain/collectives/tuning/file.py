@@ -24,12 +24,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import whole_file
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.table import TuningTable
 from hpctrain.collectives.tuning.thresholds import Thresholds
 from hpctrain.costs.links import Link, Links
 from hpctrain.errors import SettingsError
-from hpctrain.whole_file import whole_file
 
 FORMAT = 1
 PACKAGED = Path(__file__).with_name("defaults.json")

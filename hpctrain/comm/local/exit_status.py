@@ -7,7 +7,7 @@ import os
 import select
 import signal
 
-from hpctrain.system_calls import pidfd_open
+from hpctrain.base.system_calls import pidfd_open
 
 UNKNOWN_EXIT_CODE = 256
 """Replaces an exit code that only the parent process knows; real ones are up to 255."""

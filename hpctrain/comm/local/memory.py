@@ -18,9 +18,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 
+from hpctrain.base.system_calls import memfd_create, pidfd_open
 from hpctrain.comm.local.exit_status import UNKNOWN_EXIT_CODE, has_ended
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.system_calls import memfd_create, pidfd_open
 
 CONTEXTS = 1024
 """Maximum number of groups of a rank at the same time."""

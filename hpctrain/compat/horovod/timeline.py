@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 from typing import TypeVar
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.trace_json import Trace, trace_json
-from hpctrain.whole_file import write_json
 
 T = TypeVar("T")
 

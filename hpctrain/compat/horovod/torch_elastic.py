@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from hpctrain.base.printable import say
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.reader import newest
@@ -32,7 +33,6 @@ from hpctrain.compat.horovod.torch_state import broadcast_object, broadcast_opti
 from hpctrain.errors import Preempted, SettingsError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.layout.shards import Shard, whole
-from hpctrain.printable import say
 from hpctrain.resilience.stop_request import StopRequest
 
 T = TypeVar("T")

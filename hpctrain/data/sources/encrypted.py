@@ -12,12 +12,12 @@ from typing import Any, Literal
 
 import numpy as np
 
+from hpctrain.base.url import is_url
 from hpctrain.data.sources.remote import RemotePath
-from hpctrain.encryption.cipher import MAGIC
-from hpctrain.encryption.data_folder import INDEX, EncryptedFolder, encrypted_root
-from hpctrain.encryption.keyring import Keyring
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.url import is_url
+from hpctrain.security.cipher import MAGIC
+from hpctrain.security.data_folder import INDEX, EncryptedFolder, encrypted_root
+from hpctrain.security.keyring import Keyring
 
 
 class EncryptedPath(RemotePath):

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+from hpctrain.base.url import secret_words, without_credentials
 from hpctrain.data.sources.retries import Retries
 from hpctrain.data.sources.transient import as_transient, hdfs_exception, is_transient_status
 from hpctrain.errors import EnvironmentProblem, HpctrainError
-from hpctrain.url import secret_words, without_credentials
 
 T = TypeVar("T")
 

@@ -20,13 +20,13 @@ from typing import TypeAlias
 
 import numpy as np
 
+from hpctrain.base.system_calls import FileMapping
+from hpctrain.base.url import is_url
 from hpctrain.data.sources.catalog import PackedList, note_progress
 from hpctrain.data.sources.encrypted import encrypted_path
 from hpctrain.data.sources.formats import HEAD_BYTES, other_format
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.errors import DataError, HpctrainError
-from hpctrain.system_calls import FileMapping
-from hpctrain.url import is_url
 
 Place: TypeAlias = Path | RemotePath
 """The location of data: on this machine, or at a URL."""

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import numpy as np
 
+from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.catalog import Catalog
 from hpctrain.data.sources.files import check_format, place_of
 from hpctrain.data.sources.formats import HEAD_BYTES
 from hpctrain.data.sources.source import Source, SourceOptions
 from hpctrain.errors import DataError
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.url import without_credentials
 
 KINDS = ("digits", "npy", "csv", "parquet", "hdf5", "idx", "cifar", "images", "text", "stdlib", "functions", "burgers")
 _WITHOUT_FILES = ("digits", "stdlib", "functions", "burgers")

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from unicodedata import normalize
 
+from hpctrain.base.printable import one_line
 from hpctrain.data.sources.files import Place
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
-from hpctrain.printable import one_line
 
 TARGET_NAMES = ("label", "y", "labels", "target")
 _SHOWN_NAMES = 12

@@ -14,10 +14,10 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 
+from hpctrain.base.url import without_credentials
 from hpctrain.data.sources.file_system import NO_RANGES, StoreClient
 from hpctrain.data.sources.retries import Retries
 from hpctrain.data.sources.transient import CutShortError, as_transient
-from hpctrain.url import without_credentials
 
 T = TypeVar("T")
 

@@ -24,9 +24,9 @@ from hpctrain.data.sources.files import (
 from hpctrain.data.sources.formats import ENCRYPTED
 from hpctrain.data.sources.remote import RemotePath
 from hpctrain.data.sources.source import Source, SourceOptions, bounds_of, by_piece, without_names
-from hpctrain.encryption.cipher import MAGIC
-from hpctrain.encryption.data_folder import INDEX
 from hpctrain.errors import DataError
+from hpctrain.security.cipher import MAGIC
+from hpctrain.security.data_folder import INDEX
 
 _PACKED = {".gz", ".c4gh", ".tgz", ".tar", ".bz2", ".xz", ".zst", ".zip"}
 

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer, model_validator
 
+from hpctrain.base.url import is_url, without_credentials
 from hpctrain.job.sections.section import Section, Words
-from hpctrain.url import is_url, without_credentials
 
 
 def _absolute(place: str) -> str:

@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, PlainSerializer
 
+from hpctrain.base.url import without_credentials
 from hpctrain.job.sections.section import FilePath, Section, Width, Words
-from hpctrain.url import without_credentials
 
 Delimiter = Annotated[
     str,

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from hpctrain.access import Access
 from hpctrain.job.sections.section import FilePath, Section, Words
+from hpctrain.security.access import Access
 
 JobName = Annotated[
     str,

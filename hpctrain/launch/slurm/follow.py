@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol, TextIO
 
+from hpctrain.base.printable import encodable, printable, say
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.slurm.queue import JobState
-from hpctrain.printable import encodable, printable, say
 from hpctrain.run_dir.tail import Tail
 
 READ_SECONDS = 2.0

@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 
+from hpctrain.base.printable import say
 from hpctrain.launch.environment import sbatch_environment
 from hpctrain.launch.slurm import queue
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.script import CORE_OPTIONS, MEMORY_OPTIONS, has_option, requests_gpus, sbatch_arguments
 from hpctrain.launch.slurm.site import Site
-from hpctrain.printable import say
 
 _CORES_PER_GPU = 4
 _GIB_PER_GPU = 32

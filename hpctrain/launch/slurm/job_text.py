@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from hpctrain.base.url import without_credentials
 from hpctrain.errors import InputError
-from hpctrain.url import without_credentials
 
 _MAX_BYTES = 2**15  # Linux allows 128 KiB for a variable or an argument, and quoting makes the text longer
 # An option of a task or a store, also in a comment.

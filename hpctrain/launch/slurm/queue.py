@@ -8,9 +8,9 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from hpctrain.base.printable import say
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import sbatch_environment
-from hpctrain.printable import say
 
 # Final states of a job. In all others it waits, runs, or is being cleaned up.
 _FINAL = {

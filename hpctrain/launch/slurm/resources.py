@@ -7,12 +7,12 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hpctrain.access import Access
 from hpctrain.errors import EnvironmentProblem, InputError, MeshError, SettingsError
 from hpctrain.job.settings import Parallel, Run
 from hpctrain.launch.slurm.site import Site
 from hpctrain.launch.user_script import UserScript
 from hpctrain.layout.mesh import Mesh
+from hpctrain.security.access import Access
 
 _WARN_SECONDS = 120
 _EARLY_SECONDS = 60  # sbatch(1), --signal: "may be sent up to 60 seconds earlier than specified"

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from importlib import resources
 from pathlib import Path, PurePath
 
+from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
 from hpctrain.launch.slurm.snapshot import place_in_snapshot
-from hpctrain.printable import shell_line
 
 _RANKS_OF_MPIRUN = '-n "${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'
 _LAUNCHERS = {

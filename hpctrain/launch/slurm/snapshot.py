@@ -8,8 +8,8 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from hpctrain.access import Access
 from hpctrain.errors import InputError
+from hpctrain.security.access import Access
 
 _PACKAGE = Path(__file__).parents[2]
 

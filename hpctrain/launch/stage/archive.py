@@ -6,8 +6,8 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.base.whole_file import whole_file
 from hpctrain.launch.stage.bundle import Bundle, Entry
-from hpctrain.whole_file import whole_file
 
 PIECE_BYTES = 8 * 2**20
 """Size of the pieces that are read, sent and written."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from hpctrain.encryption.data_folder import OWN_FILES, encrypted_root
+from hpctrain.security.data_folder import OWN_FILES, encrypted_root
 
 _KEY_LENGTH = 16  # hexadecimal digits: 64 bits are enough for a few hundred copies
 _PYTHON_FOLDERS = ("site-packages", "dist-packages")

@@ -15,7 +15,6 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpctrain.access import Access
 from hpctrain.collectives.broadcast import broadcast
 from hpctrain.comm.communicator import Communicator
 from hpctrain.job.settings import Data, Run
@@ -24,6 +23,7 @@ from hpctrain.launch.stage.bundle import Bundle, bundle, code_roots, data_roots,
 from hpctrain.launch.stage.node_cache import Copy, NodeCache
 from hpctrain.launch.stage.staged import StagedCopies, StagedCopy
 from hpctrain.run_dir.run_dir import RUNS
+from hpctrain.security.access import Access
 
 T = TypeVar("T")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING
 
-from hpctrain.layers.dropout import MaskingNoiseSpec
-from hpctrain.layers.reshape import FlattenSpec
-from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
+from hpctrain.models.layers.dropout import MaskingNoiseSpec
+from hpctrain.models.layers.reshape import FlattenSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

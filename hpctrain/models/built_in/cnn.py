@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.layers.activation import ReluSpec
-from hpctrain.layers.conv import ConvSpec
-from hpctrain.layers.norm import ImageNormSpec
-from hpctrain.layers.pool import MaxPoolSpec
-from hpctrain.layers.reshape import AddChannelSpec, FlattenSpec
-from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
+from hpctrain.models.layers.activation import ReluSpec
+from hpctrain.models.layers.conv import ConvSpec
+from hpctrain.models.layers.norm import ImageNormSpec
+from hpctrain.models.layers.pool import MaxPoolSpec
+from hpctrain.models.layers.reshape import AddChannelSpec, FlattenSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

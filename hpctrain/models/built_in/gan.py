@@ -5,10 +5,10 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING
 
-from hpctrain.layers.branches import AdversarialSpec
-from hpctrain.layers.dropout import NoiseSpec
-from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
+from hpctrain.models.layers.branches import AdversarialSpec
+from hpctrain.models.layers.dropout import NoiseSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

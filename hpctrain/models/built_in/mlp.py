@@ -5,11 +5,11 @@ from __future__ import annotations
 from math import prod
 from typing import TYPE_CHECKING
 
-from hpctrain.layers.activation import ReluSpec
-from hpctrain.layers.dropout import DropoutSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.reshape import FlattenSpec
-from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.activation import ReluSpec
+from hpctrain.models.layers.dropout import DropoutSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.reshape import FlattenSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

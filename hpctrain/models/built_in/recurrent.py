@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.layers.dropout import DropoutSpec
-from hpctrain.layers.embedding import EmbeddingSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.recurrent import LstmSpec, RnnSpec
-from hpctrain.layers.reshape import ImageToSequenceSpec, LastPositionSpec
-from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.dropout import DropoutSpec
+from hpctrain.models.layers.embedding import EmbeddingSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.recurrent import LstmSpec, RnnSpec
+from hpctrain.models.layers.reshape import ImageToSequenceSpec, LastPositionSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.layers.activation import GeluSpec
-from hpctrain.layers.attention import CausalAttentionSpec, QueryKeyValueSpec
-from hpctrain.layers.branches import ResidualSpec
-from hpctrain.layers.dropout import DropoutSpec
-from hpctrain.layers.embedding import EmbeddingSpec, PositionsSpec, TiedLinearSpec
-from hpctrain.layers.experts import ExpertsSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.norm import LayerNormSpec
-from hpctrain.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.activation import GeluSpec
+from hpctrain.models.layers.attention import CausalAttentionSpec, QueryKeyValueSpec
+from hpctrain.models.layers.branches import ResidualSpec
+from hpctrain.models.layers.dropout import DropoutSpec
+from hpctrain.models.layers.embedding import EmbeddingSpec, PositionsSpec, TiedLinearSpec
+from hpctrain.models.layers.experts import ExpertsSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.norm import LayerNormSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

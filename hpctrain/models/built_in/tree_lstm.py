@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import ModelError
-from hpctrain.layers.recurrent import TreeLstmSpec
-from hpctrain.layers.spec import LayerSpec, Shape
 from hpctrain.models.built_in.mlp import fully_connected
+from hpctrain.models.layers.recurrent import TreeLstmSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
 
 if TYPE_CHECKING:
     from hpctrain.job import settings as job

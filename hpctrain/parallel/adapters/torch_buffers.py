@@ -20,8 +20,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.tracing.torch_snapshot import Stamp
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
 
 class Buffers:

@@ -11,7 +11,7 @@ import torch
 from hpctrain.arrays.library import dtype_name, library_of
 from hpctrain.errors import EnvironmentProblem, ModelError
 from hpctrain.parallel.plan import Plan
-from hpctrain.tracing.torch_deferred_init import random_numbers
+from hpctrain.torch_support.tracing.torch_deferred_init import random_numbers
 
 
 def check_torch_version(warn: Callable[[str], None]) -> None:

@@ -18,8 +18,8 @@ from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, named_buffers
-from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.tracing.torch_snapshot import Stamp
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
 _SMALL = 2**16  # elements
 

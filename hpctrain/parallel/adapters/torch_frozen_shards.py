@@ -11,8 +11,8 @@ from hpctrain.layout.buckets import BucketParameter
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace, channels_last_order, initial_bucket
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
-from hpctrain.tracing.torch_deferred_init import is_deferred, materialize
-from hpctrain.tracing.torch_init_recorder import SMALL_BYTES
+from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, materialize
+from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 
 
 class FrozenShards:

@@ -19,7 +19,7 @@ import torch
 from hpctrain.arrays.library import bits_of, dtype_name
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
-from hpctrain.tracing.torch_deferred_init import is_deferred, leave_without_memory, materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, leave_without_memory, materialize
 
 PIECE = 2**17
 """Number of elements: an update passes several times over weights, gradients and state, which then stay in the cache.

@@ -37,8 +37,8 @@ from hpctrain.parallel.adapters.torch_parameters import (
 )
 from hpctrain.parallel.adapters.torch_whole_step import StateSlice, like_state, shown_by
 from hpctrain.parallel.memory import StateMemory
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.state import Segment, StateSource, WholeState, read_elements
+from hpctrain.torch_support.torch_part import plain
 
 Found = Mapping[Name, str]
 """The names of the arrays of an optimizer's state in a checkpoint."""

@@ -12,7 +12,7 @@ from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
-from hpctrain.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _SIXTEEN_BITS = torch.bfloat16, torch.float16
 

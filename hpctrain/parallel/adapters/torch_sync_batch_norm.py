@@ -20,9 +20,9 @@ from torch.nn.modules.batchnorm import _NormBase
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support.torch_autograd import eager
 
 
 @dataclass

@@ -44,10 +44,10 @@ from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import why_not_sharded
-from hpctrain.parallel.parts.torch_part import on_plain_tensors, plain
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer

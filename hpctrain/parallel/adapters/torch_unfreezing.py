@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.parallel.step_hooks import EvenSteps
+from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer

@@ -12,10 +12,10 @@ import torch
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.checks.same_samples import check_same_samples
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _CPU = torch.device("cpu")
 _FIRST_CALLS = 2

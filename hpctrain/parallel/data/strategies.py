@@ -260,7 +260,7 @@ def _needs_own_shards(inputs: StrategyInputs) -> bool:
     """
     if inputs.settings.shard != "parameters" or not is_torch(inputs.model):
         return False
-    from hpctrain.tracing.torch_deferred_init import is_deferred
+    from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred
 
     weights = [*inputs.model.parameters()]
     trained = sum(p.nbytes for p in weights if p.requires_grad)

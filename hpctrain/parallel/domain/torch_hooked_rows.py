@@ -19,14 +19,14 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.parallel.parts.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _IN_LOSS = (
     "with domain=..., the loss uses an activation that a hook has kept, but each rank has it for all samples, and "

@@ -13,12 +13,12 @@ from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.image_norm import gradient_before, normalised
 from hpctrain.nn.layer_norm import EPS
 from hpctrain.nn.tensor_axis import Change, Operator
-from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.nn.torch_transformer import CausalAttention
 from hpctrain.parallel.domain.nn_attention import OwnHeads
 from hpctrain.parallel.domain.torch_slabs import with_borders
-from hpctrain.parallel.parts.torch_part import unmarked
+from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_part import unmarked
 
 
 class DomainConv2d(torch.nn.Conv2d):

@@ -13,7 +13,7 @@ from hpctrain.nn.torch_attention import additive, attend, attend_by_heads, causa
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.domain.nn_attention import OwnHeads, heads_of_ranks
 from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
-from hpctrain.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 
 def vectors(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:

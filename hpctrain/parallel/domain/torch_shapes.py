@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hpctrain.parallel.domain.torch_slabs import Handler, Rows, RowsMode, rows_of
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 
 def shape(ranks: RowsMode, func: Any, rows: Rows, input: torch.Tensor, dim: int | None = None) -> Any:

@@ -39,9 +39,9 @@ from torch.overrides import TorchFunctionMode
 from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _OF_ELEMENTS = {
     *("add", "sub", "mul", "div", "truediv", "floordiv", "mod", "remainder", "pow", "maximum", "minimum", "lerp"),

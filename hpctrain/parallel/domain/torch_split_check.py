@@ -27,9 +27,9 @@ from hpctrain.parallel.checks.same_samples import check_same_samples
 from hpctrain.parallel.checks.torch_same_samples import checksum
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.domain.torch_split_samples import RowLayout, SplitSamples
-from hpctrain.tracing.torch_deferred_init import standing_in
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_recorded_pass import (
+from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_recorded_pass import (
     RecordedPass,
     condensed,
     in_64_bits,

@@ -35,8 +35,8 @@ from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
-from hpctrain.tracing.torch_kept_tensors import has_users_code
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.tensor.torch_placed import PlacedLayers

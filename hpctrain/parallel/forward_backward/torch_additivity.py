@@ -12,7 +12,7 @@ import torch
 
 from hpctrain.errors import CommunicationError, is_out_of_memory
 from hpctrain.layout.blocks import block
-from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.torch_support.torch_part import plain
 
 Evaluate = Callable[[Sequence[torch.Tensor], int], tuple[torch.Tensor, Sequence[torch.Tensor]]]
 """From the tensors of some samples, and their number, to the loss and the tensors on the way: at least itself."""

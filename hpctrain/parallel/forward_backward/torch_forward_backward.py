@@ -30,7 +30,7 @@ from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.step import StepPasses
 from hpctrain.parallel.step_hooks import EvenSteps
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, is_tensor, tensors_in
 
 _MESSAGE = np.dtype("S500")  # of an exception
 

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 
 from hpctrain.data.batch import Batch
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 
 class LoopChunks(TorchChunks):

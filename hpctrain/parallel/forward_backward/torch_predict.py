@@ -16,7 +16,7 @@ from hpctrain.parallel.adapters.torch_sync_batch_norm import without_samples
 from hpctrain.parallel.forward_backward.torch_forward_backward import run_passes
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 _Piece = tuple[list[int], Any]
 """The numbers of some samples, and their outputs."""

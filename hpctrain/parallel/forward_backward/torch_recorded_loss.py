@@ -18,8 +18,8 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
-from hpctrain.parallel.parts.torch_part import name_of
-from hpctrain.tracing.torch_pytree import is_tensor, tensors_in
+from hpctrain.torch_support.torch_part import name_of
+from hpctrain.torch_support.tracing.torch_pytree import is_tensor, tensors_in
 
 _CONSTANTS = {type(None), bool, int, float, str}
 _TO_PYTHON = {

@@ -25,7 +25,7 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.forward_backward.torch_additivity import AdditivityResult, check_additivity
 from hpctrain.parallel.forward_backward.torch_recorded_loss import LossRecorder, RecordedLoss
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 LossFunction = Callable[[Any, Any], torch.Tensor]
 """From outputs (n, ...) and targets (n, ...) to the loss of each sample, (n,), or to their sum."""

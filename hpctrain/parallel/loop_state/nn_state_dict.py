@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.arrays.library import library_of, on_host
+from hpctrain.base.formatting import listed
 from hpctrain.errors import ModelError
-from hpctrain.formatting import listed
 from hpctrain.parallel.state import GivenState, Segment, WholeState, checksum
 
 if TYPE_CHECKING:

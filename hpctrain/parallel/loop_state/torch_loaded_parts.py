@@ -22,10 +22,10 @@ from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
 from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.memory import why_not_sharded
-from hpctrain.parallel.parts.torch_part import unmarked
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
+from hpctrain.torch_support.torch_part import unmarked
 
 SAVE_WHOLE = (
     "Let each rank load the file that it has saved, on the same mesh. For one file that fits any mesh, save "

@@ -22,9 +22,9 @@ from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
 from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.registry import unregister_cut
+from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group

@@ -19,9 +19,9 @@ from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, unmarked
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, unmarked
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_state import TorchState

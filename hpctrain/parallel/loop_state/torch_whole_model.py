@@ -17,9 +17,9 @@ from hpctrain.layout.parts import Parts, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, options_of, persistent_tensors
 from hpctrain.parallel.adapters.torch_state import TorchState
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.state import GivenState, Segment, arrays_in_turn
-from hpctrain.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer

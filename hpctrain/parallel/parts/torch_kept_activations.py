@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hpctrain.nn.torch_autograd import eager
-from hpctrain.tracing.torch_kept_tensors import kept_in, replace_tensors, variables_of
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, replace_tensors, variables_of
 
 
 class KeptActivations:

@@ -19,8 +19,8 @@ import torch
 from torch.nn.modules import module as torch_module
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_autograd import eager, eager_frame, is_transformed
-from hpctrain.tracing.torch_pytree import each_tensor, is_tensor
+from hpctrain.torch_support.torch_autograd import eager, eager_frame, is_transformed
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor
 
 Path = tuple[Any, ...]
 """The place of a tensor in `{"in": (args, kwargs)}` or `{"out": outputs}`: indices and keys."""

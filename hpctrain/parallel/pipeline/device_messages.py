@@ -1,4 +1,4 @@
-"""Messages between pipeline stages that stay on their devices, in the order of `schedules/exchanges.py`.
+"""Messages between pipeline stages that stay on their devices, in the order of `layout/schedules/exchanges.py`.
 
     hosts     header ⇄ header       over MPI: dtype and shape, or that the step is cancelled
     devices   array  ⇄ array        one grouped send and receive of NCCL
@@ -21,10 +21,10 @@ from hpctrain.arrays.memory_order import transposed
 from hpctrain.collectives.device.transport import DeviceTransport, DeviceWork
 from hpctrain.comm.communicator import Communicator, Request, wait_for
 from hpctrain.errors import CommunicationError
+from hpctrain.layout.schedules.exchanges import with_exchanges
+from hpctrain.layout.schedules.instructions import Instruction
+from hpctrain.layout.schedules.schedule import Schedule, forward_only
 from hpctrain.parallel.pipeline.payload import KIND, Empty, Kind, NoGradient
-from hpctrain.schedules.exchanges import with_exchanges
-from hpctrain.schedules.instructions import Instruction
-from hpctrain.schedules.schedule import Schedule, forward_only
 
 _HEADER = np.dtype([("length", np.int64), ("kind", KIND)])
 _NO_ARRAY, _CANCELLED = -1, -2  # instead of the length of the first axis

@@ -12,9 +12,7 @@ from typing import Any, Protocol
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import HpctrainError
-from hpctrain.parallel.pipeline.payload import Arrival, NoGradient
-from hpctrain.parallel.plan import Plan
-from hpctrain.schedules.instructions import (
+from hpctrain.layout.schedules.instructions import (
     Activation,
     Backward,
     BackwardInput,
@@ -28,6 +26,8 @@ from hpctrain.schedules.instructions import (
     Reduce,
     Send,
 )
+from hpctrain.parallel.pipeline.payload import Arrival, NoGradient
+from hpctrain.parallel.plan import Plan
 
 
 class Pass(Protocol):

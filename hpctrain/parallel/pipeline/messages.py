@@ -22,12 +22,12 @@ from hpctrain.arrays.memory_order import laid_out
 from hpctrain.collectives.group import Group
 from hpctrain.comm.node_messages import NodeMessages
 from hpctrain.errors import ModelError, SharedMemoryError
+from hpctrain.layout.schedules.instructions import Activation, Compute, Data, Exchange, Gradient, Instruction
+from hpctrain.layout.schedules.lower import tag_of, tag_of_kind
+from hpctrain.layout.schedules.placement import Placement
+from hpctrain.layout.schedules.schedule import Schedule
 from hpctrain.parallel.pipeline.device_messages import DeviceMessages
 from hpctrain.parallel.pipeline.payload import KIND, Arrival, Empty, Kind, NoGradient
-from hpctrain.schedules.instructions import Activation, Compute, Data, Exchange, Gradient, Instruction
-from hpctrain.schedules.lower import tag_of, tag_of_kind
-from hpctrain.schedules.placement import Placement
-from hpctrain.schedules.schedule import Schedule
 
 _NO_GRADIENT = b"\xfd" + b"\xff" * 15
 """The first element of a message that stands for a `NoGradient`: a NaN that no computation makes."""

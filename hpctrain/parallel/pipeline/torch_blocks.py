@@ -17,7 +17,6 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.divisible import Stage
-from hpctrain.parallel.parts.torch_assignments import watch_assignments
 from hpctrain.parallel.pipeline.torch_listed_chunk import ListedChunk
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away
@@ -34,8 +33,9 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     set_mode,
     tolerating_errors,
 )
-from hpctrain.tracing.torch_pytree import each_tensor
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
 def lists_blocks(module: torch.nn.Module) -> bool:

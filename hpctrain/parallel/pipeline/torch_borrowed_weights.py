@@ -30,12 +30,12 @@ from hpctrain.comm.backoff import WHILE_WAITING, Backoff
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
-from hpctrain.nn.torch_autograd import refuse_second_derivative
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.payload import Arrival, Empty
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
 from hpctrain.parallel.plan import Plan
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _ASK, _ANSWER, _VALUES = range(3)  # tags
 _NO_MORE = -1

@@ -21,11 +21,11 @@ from typing import Any, NoReturn
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of
 from hpctrain.parallel.parts.torch_user_hooks import is_users
 from hpctrain.parallel.pipeline.function_variables import FunctionVariables, is_users_code
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_part import TensorPart, name_of
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _IN_HOOK = ContextVar("whether a hook is called with a placeholder", default=False)
 _READING = {"item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__array__", "__format__"}

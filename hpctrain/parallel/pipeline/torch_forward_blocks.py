@@ -37,8 +37,8 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     set_mode,
     tolerating_errors,
 )
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
 class ForwardBlocks(LoopBlocks):

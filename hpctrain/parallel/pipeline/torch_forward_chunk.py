@@ -13,11 +13,11 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.late_reads import LateReads
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, filled, shape_only
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 
 @dataclass(frozen=True)

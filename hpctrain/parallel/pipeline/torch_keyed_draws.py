@@ -27,14 +27,14 @@ from torch.nn.modules.dropout import _DropoutNd
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.torch_same_samples import random_state
 from hpctrain.parallel.parts.torch_user_hooks import without_hooks
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
 from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 T = TypeVar("T")
 Key = tuple[int, ...]

@@ -18,14 +18,14 @@ import torch
 from torch.utils import checkpoint
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of
 from hpctrain.parallel.parts.torch_user_hooks import HookedCall
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with
 from hpctrain.parallel.pipeline.torch_stage_checks import forked_random, tolerating_errors
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.torch_part import TensorPart, name_of
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
 def listed_blocks(module: torch.nn.Module) -> Sequence[torch.nn.Module]:

@@ -14,10 +14,10 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_autograd import eager
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_other_stages import computing_with, stage_of
-from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import call_with
 
 _IS_CALLED_BY_CHUNK = ContextVar("whether a chunk calls its module", default=False)
 _IS_CHECKING = ContextVar("whether passes are trials", default=False)

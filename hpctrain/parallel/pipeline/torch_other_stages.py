@@ -20,10 +20,10 @@ from weakref import ref
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
-from hpctrain.tracing.torch_deferred_init import leave_without_memory
-from hpctrain.tracing.torch_init_recorder import exchange
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
+from hpctrain.torch_support.tracing.torch_deferred_init import leave_without_memory
+from hpctrain.torch_support.tracing.torch_init_recorder import exchange
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.pipeline.torch_stage import LoopStage

@@ -15,11 +15,11 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
-from hpctrain.nn.torch_autograd import refuse_second_derivative
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training, without_samples
 from hpctrain.parallel.pipeline.payload import NoGradient
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.pipeline.torch_keyed_draws import PassDraws

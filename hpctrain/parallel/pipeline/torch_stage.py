@@ -21,7 +21,6 @@ from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.meetings import Meetings
-from hpctrain.parallel.parts.torch_part import TensorPart, plain
 from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.parallel.pipeline.torch_earlier_activations import EarlierActivations
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
@@ -30,7 +29,8 @@ from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_d
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.torch_support.torch_part import TensorPart, plain
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 _USED_ROOM = 0.75  # of the free memory, at most, for other stages: the loop then computes with them, or saves them
 

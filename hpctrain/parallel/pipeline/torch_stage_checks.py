@@ -20,8 +20,8 @@ from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
 def refuse_unkeyed(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]) -> None:

@@ -22,10 +22,10 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.parallel.domain.torch_slabs import rows_of
-from hpctrain.parallel.parts.torch_part import TensorPart, plain, unmarked
+from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
+from hpctrain.torch_support.torch_part import TensorPart, plain, unmarked
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
 """With respect to the input, the weight and the bias of a layer."""

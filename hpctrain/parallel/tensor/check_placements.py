@@ -36,7 +36,7 @@ def check_placements(
     if is_torch(model):
         from hpctrain.parallel.tensor.torch_placed import PlacedLayers
         from hpctrain.parallel.tensor.torch_placement_check import check
-        from hpctrain.tracing.torch_deferred_init import standing_in
+        from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
 
         with standing_in(model):
             parts = PlacedLayers(model, placed, TensorAxis(0, tensor)).parts

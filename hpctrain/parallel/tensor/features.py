@@ -13,7 +13,7 @@ So two consecutive layers need only one sum, not two (see `nn.tensor_axis`). The
     image_norm       split -> split    two numbers of each image are summed over ranks
     conv             split -> whole    some input channels
 
-The rule of each kind of built-in layer is the method `split_tensor` of its record, in `hpctrain.layers`.
+The rule of each kind of built-in layer is the method `split_tensor` of its record, in `hpctrain.models.layers`.
 """
 
 from __future__ import annotations

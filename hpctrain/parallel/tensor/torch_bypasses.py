@@ -7,9 +7,9 @@ from typing import Any
 from torch._functorch import eager_transforms
 from torch._functorch.pyfunctorch import retrieve_current_functorch_interpreter
 
-from hpctrain.parallel.parts.torch_assignments import watch_assignments
-from hpctrain.parallel.parts.torch_constructors import watch_constructors
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.torch_constructors import watch_constructors
 
 _wrap_for_grad = eager_transforms._wrap_tensor_for_grad
 

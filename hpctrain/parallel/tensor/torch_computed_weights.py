@@ -15,9 +15,9 @@ from torch.nn.utils.parametrize import is_parametrized, type_before_parametrizat
 
 from hpctrain.layout.parts import Parts
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 _WEIGHTS = "weight", "bias"
 

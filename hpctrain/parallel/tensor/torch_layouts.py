@@ -17,10 +17,10 @@ import torch
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain
 from hpctrain.parallel.parts.torch_user_hooks import Path, by_path
-from hpctrain.tracing.torch_kept_tensors import kept_in, variables_of
-from hpctrain.tracing.torch_recorded_pass import is_same
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
+from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, variables_of
+from hpctrain.torch_support.tracing.torch_recorded_pass import is_same
 
 
 @dataclass(frozen=True)

@@ -22,12 +22,10 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.loss import SplitClasses
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_encoder_padding import encoders_among, zero_padding
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
 from hpctrain.parallel.tensor.placements import (
     Column,
@@ -51,9 +49,11 @@ from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, spl
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
-from hpctrain.tracing.torch_deferred_init import materialize
-from hpctrain.tracing.torch_kept_tensors import kept_in, variables_of
-from hpctrain.tracing.torch_recorded_pass import is_stand_in
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_deferred_init import materialize
+from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, variables_of
+from hpctrain.torch_support.tracing.torch_recorded_pass import is_stand_in
 
 
 @dataclass(frozen=True)

@@ -35,8 +35,8 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, Unmat
 from hpctrain.parallel.tensor.torch_split_dropout import Cuts
 from hpctrain.parallel.tensor.torch_split_linear import Matrix
 from hpctrain.parallel.tensor.torch_split_norm import num_features
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_recorded_pass import (
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_recorded_pass import (
     LayerCall,
     RecordedPass,
     condensed,
@@ -47,7 +47,7 @@ from hpctrain.tracing.torch_recorded_pass import (
     typical,
     widened,
 )
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 _SMALLEST = 0.01  # fraction of the norm of all gradients below which one may be only rounding
 

@@ -12,10 +12,10 @@ from torch.nn.functional import linear
 from hpctrain.layout.parts import Part, Parts
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_attention import attend_by_heads
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.tensor.torch_computed_weights import has_tensor, own_tensor
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_part import plain
 
 
 def is_attention(layer: torch.nn.Module) -> bool:

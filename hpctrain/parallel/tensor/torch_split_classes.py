@@ -17,8 +17,8 @@ from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part
 from hpctrain.nn.loss import SplitClasses, weighted_targets
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager, is_transformed
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
+from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 
 class SplitEmbedding(torch.nn.Embedding):

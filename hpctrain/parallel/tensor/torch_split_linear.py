@@ -12,10 +12,10 @@ from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager, is_ordinary_backward, is_transformed
 from hpctrain.nn.torch_matmul import linear, matmul
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
-from hpctrain.parallel.parts.torch_part import unmarked
+from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_part import unmarked
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
 

@@ -19,11 +19,11 @@ import torch
 from torch.autograd.graph import get_gradient_edge
 
 from hpctrain.layout.parts import Part
-from hpctrain.nn.torch_autograd import eager, is_transformed
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.parallel.parts.torch_user_hooks import is_users, shares_memory
 from hpctrain.parallel.tensor.torch_cut import Cut
-from hpctrain.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
+from hpctrain.torch_support.torch_autograd import eager, is_transformed
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
 _SHAPES = frozenset({"__len__", "nbytes", "nelement", "numel", "shape", "size", "stride"})
 _CONVERSIONS = frozenset(

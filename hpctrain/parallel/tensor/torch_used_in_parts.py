@@ -14,10 +14,10 @@ from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.nn.torch_operator import apply_operator
-from hpctrain.parallel.parts.torch_part import plain
-from hpctrain.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 
 class PartialGradients:

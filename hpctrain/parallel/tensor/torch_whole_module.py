@@ -28,11 +28,9 @@ from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
-from hpctrain.nn.torch_autograd import eager, eager_frame
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import left_behind, note_failure, require_in_step
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.parallel.parts.torch_user_hooks import (
     Conversion,
     Conversions,
@@ -48,8 +46,10 @@ from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
-from hpctrain.tracing.torch_kept_tensors import has_users_code
-from hpctrain.tracing.torch_pytree import each_tensor
+from hpctrain.torch_support.torch_autograd import eager, eager_frame
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
+from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _CALLING = __name__, HookedCall.__module__, torch.nn.Module.__module__  # the code between a caller and `forward`
 _CALLS = "_wrapped_call_impl", "_call_impl", "inner"

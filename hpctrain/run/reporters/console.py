@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, TextIO
 
-from hpctrain import formatting
+from hpctrain.base import formatting
+from hpctrain.base.printable import heading_and_rows, one_line, say
 from hpctrain.checkpoint.storage import Location
-from hpctrain.printable import heading_and_rows, one_line, say
 from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.restarts import describe_restarts

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.plotting import drawable
+from hpctrain.base.plotting import drawable
 from hpctrain.run.reporters.metric_curves import MetricCurves, Points, is_step, metric_curves
 from hpctrain.run.reporters.metric_history import MetricHistory
 from hpctrain.run.reporters.picture import QUIET, new_figure, write_picture

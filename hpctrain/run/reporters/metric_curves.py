@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 
 Points = list[tuple[float, float]]
 

@@ -26,10 +26,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TextIO
 
+from hpctrain.base.whole_file import finite, whole_file, why_not_written
 from hpctrain.errors import HpctrainError
 from hpctrain.run.reporters.metric_lines import MetricLines
 from hpctrain.run.reporters.reporter import EvaluationRecord, RunInfo, StepRecord
-from hpctrain.whole_file import finite, whole_file, why_not_written
 
 
 class Metrics(MetricLines):

@@ -16,13 +16,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.job.describe import written
 from hpctrain.job.inherit import OF_ONE_START
 from hpctrain.launch.environment import prepare_mlflow
 from hpctrain.run.reporters.credentials import in_a_line, public_settings
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord
-from hpctrain.whole_file import write_json
 
 _STATUSES = {"completed": "FINISHED", "preempted": "KILLED"}  # MLflow's words; any other end is FAILED
 _SECONDS = 2.0  # interval between two messages to the server

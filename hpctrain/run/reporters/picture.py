@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hpctrain.plotting import drawable, plain_matplotlib
-from hpctrain.whole_file import whole_file
+from hpctrain.base.plotting import drawable, plain_matplotlib
+from hpctrain.base.whole_file import whole_file
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from hpctrain.formatting import percent
+from hpctrain.base.formatting import percent
+from hpctrain.layout.schedules.instructions import Backward, BackwardInput, BackwardWeight, Forward, Pass
+from hpctrain.layout.schedules.simulate import Interval, Timeline
 from hpctrain.run.reporters.picture import QUIET, new_figure
-from hpctrain.schedules.instructions import Backward, BackwardInput, BackwardWeight, Forward, Pass
-from hpctrain.schedules.simulate import Interval, Timeline
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TextIO
 
-from hpctrain import formatting
-from hpctrain.printable import encodable, one_line
+from hpctrain.base import formatting
+from hpctrain.base.printable import encodable, one_line
 from hpctrain.run.reporters import rates
 from hpctrain.run.reporters.console import Console
 from hpctrain.run.reporters.reporter import RunInfo, StepRecord

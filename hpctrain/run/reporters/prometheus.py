@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.printable import printable
+from hpctrain.base.printable import printable
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
 from hpctrain.run.reporters.reporter import RunInfo
 

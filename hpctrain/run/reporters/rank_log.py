@@ -10,12 +10,12 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from hpctrain.base.printable import heading_and_rows, one_line
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.checkpoint.storage import Location
 from hpctrain.errors import HpctrainError
-from hpctrain.printable import heading_and_rows, one_line
 from hpctrain.run.reporters.reporter import Reporter, StepRecord
 from hpctrain.run_dir.run_log import NOTE
-from hpctrain.whole_file import why_not_written
 
 _ALIVE_SECONDS = 20.0  # well below the time after which `watch` calls a run silent
 _MOST_HELD = 1000  # lines

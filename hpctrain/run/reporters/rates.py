@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.run.reporters.metric_curves import metric_text
 from hpctrain.run.reporters.reporter import StepRecord
 

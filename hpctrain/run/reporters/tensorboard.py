@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import why_not_written
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
 from hpctrain.run.reporters.reporter import RunInfo
-from hpctrain.whole_file import why_not_written
 
 _FLUSH_SECONDS = 10.0
 """Interval between two flushes of the file, which can be slow on a shared file system."""

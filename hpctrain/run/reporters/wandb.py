@@ -13,11 +13,11 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
+from hpctrain.base.whole_file import read_json_object, write_json
 from hpctrain.launch.environment import prepare_wandb
 from hpctrain.run.reporters.credentials import in_a_line, public_settings
 from hpctrain.run.reporters.metric_lines import MetricLines, NoteOnce, scalars
 from hpctrain.run.reporters.reporter import RunInfo
-from hpctrain.whole_file import read_json_object, write_json
 
 _PRIVATE = {"console": "off", "x_disable_meta": True, "disable_git": True}
 """W&B would record the output, the command line and the addresses of git, which may contain credentials."""

@@ -8,8 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from hpctrain.comm.trace_json import Trace
 from hpctrain.comm.traffic_counter import TrafficCounter
-from hpctrain.run.timing.gpu_clock import GpuClock, Moment
-from hpctrain.schedules.instructions import (
+from hpctrain.layout.schedules.instructions import (
     Backward,
     BackwardInput,
     BackwardWeight,
@@ -22,6 +21,7 @@ from hpctrain.schedules.instructions import (
     Reduce,
     Send,
 )
+from hpctrain.run.timing.gpu_clock import GpuClock, Moment
 
 _KEPT_STEPS = 15  # enough to select a typical one
 _KEPT_WAITS = 10_000  # number of steps for the mean; long runs have many more

@@ -11,10 +11,10 @@ import numpy as np
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.comm.operation import Op
 from hpctrain.job.settings import Parallel
+from hpctrain.layout.schedules.instructions import Backward, BackwardInput, BackwardWeight, Forward, Pass
+from hpctrain.layout.schedules.simulate import Interval, Simulation, Timeline, Times
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.run.timing.pass_log import PassLog
-from hpctrain.schedules.instructions import Backward, BackwardInput, BackwardWeight, Forward, Pass
-from hpctrain.schedules.simulate import Interval, Simulation, Timeline, Times
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.scaling import ScalingPoint

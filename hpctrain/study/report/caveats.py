@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.report.findings import Findings
 from hpctrain.study.scaling import completed, estimate
 from hpctrain.study.verdict import Verdict, verdict_of

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.report.style import (
     FAINT,
     HATCHES,

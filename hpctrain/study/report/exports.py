@@ -6,7 +6,7 @@ import csv
 import io
 from collections.abc import Iterable, Sequence
 
-from hpctrain.printable import one_line, printable
+from hpctrain.base.printable import one_line, printable
 
 _FORMULA = ("=", "+", "-", "@")  # a spreadsheet computes such a cell, unless an apostrophe comes first
 _LATEX = str.maketrans(

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from hpctrain import formatting
+from hpctrain.base import formatting
+from hpctrain.base.plotting import drawable
 from hpctrain.job.metrics import METRICS, MORE_IS_BETTER, SHARES
-from hpctrain.plotting import drawable
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Forecast, Scaling
 from hpctrain.study.report import charts
 from hpctrain.study.report.charts import Bar, ScalingCurve

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.forecast import Forecast, Scaling
 from hpctrain.study.results import Study, StudyRun
 from hpctrain.study.scaling import ScalingPoint, Series, all_series

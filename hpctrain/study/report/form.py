@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import ceil
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.report.answer import batch
 from hpctrain.study.report.exports import as_csv, as_latex
 from hpctrain.study.report.findings import Findings

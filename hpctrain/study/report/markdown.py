@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from hpctrain.printable import one_line
+from hpctrain.base.printable import one_line
 
 _MARKUP = re.compile(
     r"""

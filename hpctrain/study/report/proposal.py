@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.study.forecast import Forecast, Scaling
 from hpctrain.study.grade import Grade
 from hpctrain.study.report.answer import batch, choice, target

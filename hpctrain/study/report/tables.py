@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import isnan
 from typing import Any
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.job.metrics import SHARES
 from hpctrain.study.fit import Fit
 from hpctrain.study.forecast import Forecast, Scaling

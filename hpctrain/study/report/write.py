@@ -16,10 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpctrain import formatting
+from hpctrain.base import formatting
+from hpctrain.base.plotting import drawable, glyphs_of_the_viewer, plain_matplotlib
+from hpctrain.base.printable import one_line, printable
+from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import EnvironmentProblem, HpctrainError
-from hpctrain.plotting import drawable, glyphs_of_the_viewer, plain_matplotlib
-from hpctrain.printable import one_line, printable
 from hpctrain.study.report import answer, form, markdown, proposal, tables
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.definitions import DEFINITIONS
@@ -28,7 +29,6 @@ from hpctrain.study.report.findings import Findings
 from hpctrain.study.report.style import COLOURS, RC
 from hpctrain.study.results import Study
 from hpctrain.version import __version__
-from hpctrain.whole_file import write_whole
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

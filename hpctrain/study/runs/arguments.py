@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.printable import shell_line
 from hpctrain.costs.links import link_of
 from hpctrain.errors import InputError
 from hpctrain.job.arguments import Parser, count, positive
@@ -18,7 +19,6 @@ from hpctrain.job.limits import RANKS_OF_A_NODE, RUNS, check_count
 from hpctrain.job.load import load_job
 from hpctrain.launch.slurm.site import add_site_flags, site_of
 from hpctrain.launch.user_script import UserScript, split_script
-from hpctrain.printable import shell_line
 from hpctrain.study.forecast import LARGEST_WORLD, Scaling
 from hpctrain.study.runs.options import ForecastOptions, RequestOptions, StudyOptions
 from hpctrain.study.runs.slurm_jobs import SlurmOptions

@@ -10,9 +10,9 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.printable import shell_line
 from hpctrain.costs.links import LINKS, link_of
 from hpctrain.errors import InputError
-from hpctrain.printable import shell_line
 from hpctrain.run_dir.run_log import RunLog
 from hpctrain.study.fit import Fit, fit
 from hpctrain.study.forecast import Forecast, Scaling, forecast, world_sizes

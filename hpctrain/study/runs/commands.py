@@ -10,15 +10,15 @@ from contextlib import AbstractContextManager, chdir
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.access import Access
+from hpctrain.base.printable import say, shell_line
 from hpctrain.errors import DataError, EnvironmentProblem, HpctrainError, Preempted
 from hpctrain.job.settings import Run
 from hpctrain.launch.directory_lock import hold
 from hpctrain.launch.environment import detect_launcher, slurm_job_id
 from hpctrain.launch.slurm.gpu_needs import with_gpu_needs
 from hpctrain.launch.slurm.resources import this_python
-from hpctrain.printable import say, shell_line
 from hpctrain.run_dir.trust import check_writers
+from hpctrain.security.access import Access
 from hpctrain.study.results import StudyRun
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect

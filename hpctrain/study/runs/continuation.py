@@ -10,6 +10,8 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from hpctrain.base.printable import shell_line
+from hpctrain.base.url import has_hidden_credentials, is_url
 from hpctrain.data.first_release import as_first_release
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.describe import written
@@ -21,11 +23,9 @@ from hpctrain.job.source import JobSource
 from hpctrain.job.unused import missing_kind
 from hpctrain.launch.directory_lock import LOCK
 from hpctrain.launch.user_script import UserScript
-from hpctrain.printable import shell_line
 from hpctrain.run_dir.moved_paths import PATH_SETTINGS, moved_root, present_path, with_present_paths
 from hpctrain.study.runs.launch import find_launcher, is_found_launcher
 from hpctrain.study.runs.study_plan import STUDY, PlannedRun, StudyPlan, read_plan
-from hpctrain.url import has_hidden_credentials, is_url
 
 _MOST_DIFFERENCES = 5  # shown in the message
 

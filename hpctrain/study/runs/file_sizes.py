@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from hpctrain.base.url import is_url
 from hpctrain.study.results import FileCount
-from hpctrain.url import is_url
 
 
 def count_files(paths: Iterable[Path | str], most: int | None = None) -> FileCount | None:

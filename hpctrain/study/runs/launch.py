@@ -13,11 +13,11 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from hpctrain.base.printable import shell_line
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.job.settings import Job
 from hpctrain.launch.cores import cores_of_node
 from hpctrain.launch.environment import SETTINGS, allocated_cores, for_launcher
-from hpctrain.printable import shell_line
 from hpctrain.resilience.stop_request import SIGNALS
 from hpctrain.study.runs.options import StudyOptions
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan

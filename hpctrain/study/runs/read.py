@@ -6,6 +6,7 @@ from math import prod
 from pathlib import Path
 from typing import Any, cast, get_args
 
+from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import HpctrainError
 from hpctrain.run.summary import steady_rate
 from hpctrain.study.results import Status, StudyRun
@@ -14,7 +15,6 @@ from hpctrain.study.runs.launch import command_of, has_ended, has_succeeded, las
 from hpctrain.study.runs.script_runs import NO_RUN
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.target import Target, read_lines
-from hpctrain.whole_file import read_json_object
 
 _SECONDS_OF_AN_HOUR = 3600
 _TORN = (HpctrainError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from math import ceil
 from pathlib import Path
 
-from hpctrain import formatting
+from hpctrain.base import formatting
 from hpctrain.errors import DataError, InputError
 from hpctrain.job.limits import RANKS, check_count
 from hpctrain.study.forecast import LEAST_EFFICIENCY, Scaling, growth

@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import InputError
 from hpctrain.launch.directory_lock import hold
 from hpctrain.run_dir.run_dir import RunDir
@@ -22,7 +23,6 @@ from hpctrain.study.runs.read import finished_run, read_run
 from hpctrain.study.runs.script_runs import NO_RUN, with_measured_mode
 from hpctrain.study.runs.slurm_energy import add_slurm_energy
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
-from hpctrain.whole_file import write_whole
 
 _TABLE = "results.csv"
 

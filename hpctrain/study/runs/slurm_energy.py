@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.launch.slurm.queue import consumed_energy
 from hpctrain.run.summary import steady_rate
 from hpctrain.run.usage.meter import energy_entry
 from hpctrain.study.runs.finished import FinishedRun
-from hpctrain.whole_file import write_json
 
 
 def add_slurm_energy(runs: Iterable[FinishedRun]) -> None:

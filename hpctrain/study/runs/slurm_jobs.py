@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import EnvironmentProblem, InputError
 from hpctrain.job.settings import Job
@@ -22,7 +23,6 @@ from hpctrain.launch.slurm.resources import SlurmResources, check, cores_per_ran
 from hpctrain.launch.slurm.script import directives, environment, launcher, quoted, sbatch_arguments
 from hpctrain.launch.slurm.site import Site
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
-from hpctrain.whole_file import write_json
 
 _JOBS = "slurm.json"
 

@@ -20,6 +20,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.whole_file import write_json
 from hpctrain.costs.strategy import AVERAGE_NOW_AND_THEN
 from hpctrain.costs.traffic import Allocation
 from hpctrain.errors import DataError, HpctrainError, MeshError, SettingsError
@@ -32,7 +33,6 @@ from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.variants import Settings, folder_of, name_of
-from hpctrain.whole_file import write_json
 
 FORMAT = 2
 """Format 2 adds `script`. The plan of a job has format 1, which every release reads."""

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.formatting import listed
 from hpctrain.data.open import has_test_data
 from hpctrain.errors import InputError
-from hpctrain.formatting import listed
 from hpctrain.job.metrics import METRICS, MORE_IS_BETTER, metrics_of
 from hpctrain.job.settings import Job
 from hpctrain.launch.user_key import keyring_of

@@ -62,9 +62,9 @@ class EngineBuilder:
         """Also moves a torch model to the device."""
         optimizer: Any
         if self.library == "torch":
-            from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
-            from hpctrain.tracing.torch_deferred_init import move_with_stand_ins
-            from hpctrain.tracing.torch_initial_state import WithoutInitialState
+            from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
+            from hpctrain.torch_support.tracing.torch_deferred_init import move_with_stand_ins
+            from hpctrain.torch_support.tracing.torch_initial_state import WithoutInitialState
 
             _check_rates(self.optimizer, self.training.dtype)
             move_with_stand_ins(stage.model, use_torch_device(self.device, self.world))

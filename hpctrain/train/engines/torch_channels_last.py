@@ -14,9 +14,9 @@ from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.job.settings import Parallel, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.tracing.torch_init_recorder import RECORDER
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import unchanged
+from hpctrain.torch_support.tracing.torch_init_recorder import RECORDER
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 TRIAL_SAMPLES = 2
 _FEWEST_SAMPLES = 2 * TRIAL_SAMPLES  # of a pass, so that the trial in float32 fits where a pass in 16 bits does

@@ -19,8 +19,8 @@ from hpctrain.nn.torch_experts import Experts
 from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.run.device import describe_device
-from hpctrain.tracing.torch_pytree import call_with, each_tensor
-from hpctrain.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
+from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.engines.build_loss import reported
 
 

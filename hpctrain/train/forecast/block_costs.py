@@ -18,9 +18,9 @@ from hpctrain.arrays.library import library_of
 from hpctrain.costs.timings import median_and_spread
 from hpctrain.data.batch import Batch
 from hpctrain.layout.layer_exchanges import LayerExchange
+from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.precision import Precision
-from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.engines.build_engine import Build
 from hpctrain.train.engines.engine import TimedEngine
 from hpctrain.train.forecast.workload import Workload

@@ -11,10 +11,10 @@ import socket
 from math import prod
 from operator import attrgetter
 
+from hpctrain.base.formatting import count, listed, size
 from hpctrain.collectives.group import Group
 from hpctrain.comm.available_memory import left_by_ulimit
 from hpctrain.errors import HpctrainError, MemoryShortage, is_out_of_memory
-from hpctrain.formatting import count, listed, size
 from hpctrain.job.describe import written
 from hpctrain.job.settings import Job, Optimizer, Parallel
 from hpctrain.job.unused import missing_kind

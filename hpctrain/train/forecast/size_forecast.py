@@ -12,14 +12,14 @@ from math import prod
 
 import numpy as np
 
-from hpctrain.formatting import size
+from hpctrain.base.formatting import size
 from hpctrain.job.settings import Optimizer, Parallel, Training
 from hpctrain.job.strategies import STRATEGY_FACTS
 from hpctrain.layout.mesh import Mesh
+from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.models.model_size import BlockSize, ModelSize
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.plan import Plan, micro_batches_of
-from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.forecast.workload import SampleSizes
 
 _SECONDS_OF_A_BLOCK, _SECONDS_OF_A_WEIGHT = 1e-5, 1e-9  # only their ratio matters: for the cut into stages

@@ -18,13 +18,13 @@ from hpctrain.job.settings import Job, Training
 from hpctrain.layout.mesh import Mesh
 from hpctrain.layout.parts import held_shape
 from hpctrain.layout.rank_group import RankGroup
+from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, fastest_cut
+from hpctrain.layout.schedules.schedule import Schedule
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, build_stage
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
-from hpctrain.schedules.cut import BlockCost, chunk_ranges, fastest_cut
-from hpctrain.schedules.schedule import Schedule
 from hpctrain.train.forecast.block_costs import measure_blocks, measure_model
 from hpctrain.train.forecast.memory_check import NotTimed, timing_check
 from hpctrain.train.forecast.node_model import NodeModel, time_nodes

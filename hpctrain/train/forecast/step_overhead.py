@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from hpctrain.arrays.freed_memory import freeing_everything
+from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.forecast.block_costs import median_seconds
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.step import train_step

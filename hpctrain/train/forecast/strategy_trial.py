@@ -11,9 +11,9 @@ from statistics import median
 import numpy as np
 
 from hpctrain.arrays.freed_memory import freeing_everything
+from hpctrain.base.formatting import duration, size
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.formatting import duration, size
 from hpctrain.train.forecast.choose_strategy import StrategyChoice, StrategyOption
 
 _WARM_UP = 2  # steps that allocate memory and open connections

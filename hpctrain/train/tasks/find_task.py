@@ -10,7 +10,7 @@ from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job import settings as job
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.models.factory import find_function
-from hpctrain.signing import verify_signature
+from hpctrain.security.signing import verify_signature
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.task_arguments import constructor_signature
 

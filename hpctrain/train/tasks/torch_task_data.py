@@ -10,8 +10,8 @@ import numpy as np
 
 from hpctrain.errors import DataError
 from hpctrain.run.loader import num_samples_of
-from hpctrain.run.torch_reader import SampleReader
-from hpctrain.run.torch_stream_source import is_stream
+from hpctrain.run.loading.torch_reader import SampleReader
+from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream

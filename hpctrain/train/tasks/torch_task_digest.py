@@ -6,8 +6,8 @@ import numpy as np
 import torch
 
 from hpctrain.errors import DataError
-from hpctrain.run.torch_checksum import checksum
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_task_workload import dataset_generators_kept

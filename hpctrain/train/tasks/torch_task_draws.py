@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 import torch
 
-from hpctrain.nn.torch_autograd import eager
 from hpctrain.parallel.pipeline.torch_keyed_draws import Key, KeyedDraws, PassDraws
+from hpctrain.torch_support.torch_autograd import eager
 
 
 @dataclass

@@ -21,15 +21,15 @@ from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.pipeline.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
 from hpctrain.run.torch_mean import sums_over_ranks
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_draws import KeyedByLayer, SeededDraws
 from hpctrain.train.tasks.torch_task_samples import TaskBatch

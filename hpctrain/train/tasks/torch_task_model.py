@@ -19,7 +19,7 @@ from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
 from hpctrain.parallel.trainable import one_or_more
-from hpctrain.tracing.torch_deferred_init import (
+from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
     allow_moves,
     deferred_init,
@@ -27,8 +27,8 @@ from hpctrain.tracing.torch_deferred_init import (
     standing_in,
     without_memory,
 )
-from hpctrain.tracing.torch_initial_state import WithoutInitialState
-from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.torch_support.tracing.torch_initial_state import WithoutInitialState
+from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_terms import LossTerms

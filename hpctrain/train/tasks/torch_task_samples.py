@@ -15,7 +15,7 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace, Loader
 from hpctrain.data.order import Indices
 from hpctrain.layout.blocks import blocks
-from hpctrain.run.torch_reader import SampleReader, SampleRequest
+from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 
 
 @dataclass(frozen=True)

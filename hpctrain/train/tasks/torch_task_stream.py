@@ -17,11 +17,11 @@ from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace
 from hpctrain.errors import SettingsError
 from hpctrain.parallel.plan import Plan
-from hpctrain.run.batch_source import LoadedBatch, Replica, of_all_replicas
+from hpctrain.run.loading.batch_source import LoadedBatch, Replica, of_all_replicas
+from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.torch_reader import Collate, SampleReader
+from hpctrain.run.loading.torch_stream_source import StreamSource, not_the_same, stated_length
 from hpctrain.run.run import Run
-from hpctrain.run.torch_checksum import checksum
-from hpctrain.run.torch_reader import Collate, SampleReader
-from hpctrain.run.torch_stream_source import StreamSource, not_the_same, stated_length
 from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskLoader, TaskSamples
 
 UNKNOWN = 2**40

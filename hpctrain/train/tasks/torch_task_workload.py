@@ -30,7 +30,6 @@ from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 from hpctrain.parallel.pipeline.torch_passes import TorchPass
@@ -40,11 +39,12 @@ from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
-from hpctrain.run.stateful import stateful
-from hpctrain.tracing.torch_deferred_init import standing_in
-from hpctrain.tracing.torch_initial_state import allocate_initial_state
-from hpctrain.tracing.torch_pytree import call_with, each_tensor, tensors_in
-from hpctrain.tracing.torch_snapshot import BufferSnapshot, unchanged
+from hpctrain.run.saving.stateful import stateful
+from hpctrain.torch_support.torch_part import plain
+from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
+from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state
+from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot, unchanged
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task

@@ -15,10 +15,10 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import EMA, tree_prefix, weight_arrays
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
-from hpctrain.run.model_state import ArraysBelow
-from hpctrain.run.state_tree import decode
-from hpctrain.tracing.torch_deferred_init import defer, is_deferred
-from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.run.saving.model_state import ArraysBelow
+from hpctrain.run.saving.state_tree import decode
+from hpctrain.torch_support.tracing.torch_deferred_init import defer, is_deferred
+from hpctrain.torch_support.tracing.torch_pytree import call_with
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.find_task import create_task
 from hpctrain.train.tasks.torch_task_engine import on_device

@@ -26,7 +26,7 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
-from hpctrain.tracing.torch_pytree import is_tensor
+from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.engines.torch_compile import compile_in_place

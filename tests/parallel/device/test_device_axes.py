@@ -14,8 +14,8 @@ from torch import nn
 import hpctrain
 from hpctrain import Group
 from hpctrain.errors import CommunicationError, ModelError
+from hpctrain.layout.schedules.kinds import SCHEDULES
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.schedules.kinds import SCHEDULES
 
 pytestmark = pytest.mark.mpi(min_size=2)
 TOKENS, CLIP = 13, 0.05

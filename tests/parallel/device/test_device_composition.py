@@ -7,7 +7,7 @@ import pytest
 from support.runs_on_ranks import on_ranks  # noqa: F401
 
 from hpctrain.job.composition_table import cells
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 pytestmark = [pytest.mark.emulated, pytest.mark.mpi(min_size=2)]

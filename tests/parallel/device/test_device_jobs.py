@@ -15,7 +15,7 @@ import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import ModelError, NonFiniteLossError
 from hpctrain.run.gpu import use_gpu
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.forecast import block_costs, node_model
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer

@@ -21,9 +21,9 @@ from hpctrain.errors import ModelError
 from hpctrain.job.settings import Checkpoint
 from hpctrain.parallel.adapters import torch_trainable
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.run.checkpoint_saver import CheckpointSaver
-from hpctrain.run.model_state import ModelState
-from hpctrain.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
+from hpctrain.run.saving.model_state import ModelState
+from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 
 pytestmark = pytest.mark.filterwarnings("ignore:no gradient of")
 

@@ -13,8 +13,8 @@ from torch.nn.functional import cross_entropy
 
 import hpctrain
 from hpctrain import Group, ModelError, column, row
-from hpctrain.parallel.parts.torch_part import unmarked
-from hpctrain.tracing import torch_init_recorder
+from hpctrain.torch_support.torch_part import unmarked
+from hpctrain.torch_support.tracing import torch_init_recorder
 
 summed = partial(cross_entropy, reduction="sum")
 INPUTS, TARGETS = torch.from_numpy(np.random.default_rng(5).normal(size=(24, 6))), torch.arange(24) % 6

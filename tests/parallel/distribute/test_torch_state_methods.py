@@ -11,7 +11,7 @@ from support.resumed_loop import distribute, make, same, through_file, train
 
 import hpctrain
 from hpctrain import Group, ModelError
-from hpctrain.parallel.parts.torch_part import unmarked
+from hpctrain.torch_support.torch_part import unmarked
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_cases]
 

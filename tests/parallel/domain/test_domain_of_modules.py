@@ -15,7 +15,7 @@ from torch.nn import functional
 import hpctrain
 from hpctrain import Group
 from hpctrain.comm.solo import Solo
-from hpctrain.tracing.torch_pytree import call_with
+from hpctrain.torch_support.tracing.torch_pytree import call_with
 
 mse = partial(functional.mse_loss, reduction="sum")
 SAMPLES = 5

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from hpctrain.arrays.parts import take_part
 from hpctrain.layout.parts import Parts
-from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.torch_support.torch_part import plain
 
 
 class Piece(NamedTuple):

@@ -16,11 +16,11 @@ from hpctrain.comm import clocks
 from hpctrain.comm.clocks import clock_offsets
 from hpctrain.job.load import load_job, load_parallel
 from hpctrain.launch.world import World
+from hpctrain.layout.schedules.instructions import Forward
+from hpctrain.layout.schedules.simulate import Simulation, Times
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.run.timing.pass_log import PassLog
 from hpctrain.run.timing.pipeline_bubble import find_bubble
-from hpctrain.schedules.instructions import Forward
-from hpctrain.schedules.simulate import Simulation, Times
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Model, Optimizer
 from hpctrain.layout.blocks import block
 from hpctrain.layout.blocks import blocks as even_blocks
+from hpctrain.layout.schedules.placement import Placement
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.nn import torch_loss
@@ -25,7 +26,6 @@ from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.schedules.placement import Placement
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.launch.host import bfloat16_instructions
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train import build_trainer, fit
 from hpctrain.train.run import run_job, run_of
 

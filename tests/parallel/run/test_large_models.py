@@ -18,9 +18,9 @@ from hpctrain.parallel.data import strategies
 from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather
 from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.start.load import load_continued
-from hpctrain.tracing import torch_init_recorder
-from hpctrain.tracing.torch_pytree import tensors_in
+from hpctrain.run.start.load import load_continued
+from hpctrain.torch_support.tracing import torch_init_recorder
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 from hpctrain.train.run import run_job, run_of
 
 pytestmark = pytest.mark.mpi(min_size=2)

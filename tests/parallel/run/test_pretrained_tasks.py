@@ -17,8 +17,8 @@ from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, ModelError
 from hpctrain.parallel import torch_user_module
 from hpctrain.pretrained.hub import model_folder
-from hpctrain.start.load import load_continued
-from hpctrain.tracing.torch_deferred_init import _DeferredValues
+from hpctrain.run.start.load import load_continued
+from hpctrain.torch_support.tracing.torch_deferred_init import _DeferredValues
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 

@@ -17,7 +17,7 @@ import hpctrain
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.privacy.keystream import derive_key, poisson_sample
 from hpctrain.privacy.torch_noise import add_noise
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 

@@ -22,7 +22,7 @@ from hpctrain.data.preparation_file import read_arrays
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.privacy_rules import INCLUDED_SOURCES, RESTRICTED
 from hpctrain.privacy.torch_dp_sgd import DpSgd
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 

@@ -125,7 +125,7 @@ def test_a_stopped_script_goes_on_with_other_ranks(group, on_ranks, folder, firs
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("is_large", [False, True])
 def test_a_large_run_prunes_at_its_next_start(group, folder, monkeypatch, is_large):
-    monkeypatch.setattr("hpctrain.run.quick_stop.MOST_BYTES", 100 if is_large else 2**30)
+    monkeypatch.setattr("hpctrain.run.saving.quick_stop.MOST_BYTES", 100 if is_large else 2**30)
 
     def kept_after_a_stop(step):
         with pytest.raises(SystemExit):

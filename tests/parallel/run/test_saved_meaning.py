@@ -13,7 +13,7 @@ import hpctrain
 from hpctrain import key
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, InputError, SettingsError
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train import fit
 from hpctrain.train.run import run_job, run_of
 from hpctrain.train.trainer import Trainer

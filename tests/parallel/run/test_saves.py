@@ -23,10 +23,10 @@ from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.errors import CheckpointError, NonFiniteLossError
 from hpctrain.launch.supervision import Supervision
-from hpctrain.run import checkpoint_saver
 from hpctrain.run import run as run_module
 from hpctrain.run.rescue import rescue
-from hpctrain.start.load import load_continued
+from hpctrain.run.saving import checkpoint_saver
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 QUIET = ("run.curves=false", "run.progress=none")

@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 import hpctrain
 from hpctrain.data.order import epoch_order
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.tracing.torch_deferred_init import without_memory
+from hpctrain.torch_support.tracing.torch_deferred_init import without_memory
 
 QUIET = ("run.curves=false", "run.progress=none", "training.dtype=float64", "training.batch_size=8")
 GENERATOR = torch.Generator().manual_seed(2)

@@ -17,7 +17,7 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.weights import weight_arrays
 from hpctrain.data.order import epoch_order
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 QUIET = ("run.curves=false", "run.progress=none", "run.resume=auto", "training.dtype=float64", "run.log_every=1")

@@ -13,7 +13,7 @@ import hpctrain
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.data.order import epoch_order
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 
 RANDOM = np.random.default_rng(0)

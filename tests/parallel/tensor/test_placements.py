@@ -24,7 +24,7 @@ from hpctrain.nn.dropout import key_dropout
 from hpctrain.nn.loss import cross_entropy as nn_cross_entropy
 from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
-from hpctrain.parallel.parts.torch_part import unmarked
+from hpctrain.torch_support.torch_part import unmarked
 
 HEADS, HEAD, TOKENS, CONTEXT = 12, 2, 11, 5
 WIDTH = HEADS * HEAD

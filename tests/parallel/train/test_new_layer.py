@@ -13,15 +13,15 @@ from support.short_run import train
 
 from hpctrain.job.settings import Model
 from hpctrain.launch.world import World
-from hpctrain.layers.activation import ReluSpec
-from hpctrain.layers.builder import NnBuilder, TorchBuilder
-from hpctrain.layers.conv import ConvSpec
-from hpctrain.layers.dropout import DropoutSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.reshape import FlattenSpec
-from hpctrain.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.layout.parts import Parts
 from hpctrain.models import build
+from hpctrain.models.layers.activation import ReluSpec
+from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
+from hpctrain.models.layers.conv import ConvSpec
+from hpctrain.models.layers.dropout import DropoutSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.reshape import FlattenSpec
+from hpctrain.models.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.nn.module import Array, Module, Parameter, Saved
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.parallelize import split_model

@@ -27,7 +27,7 @@ from hpctrain.checkpoint.folder import Folder
 from hpctrain.launch import local_launch
 from hpctrain.launch.environment import detect_launcher, supervised
 from hpctrain.launch.supervision import Orders, Supervision
-from hpctrain.run.checkpoint_saver import CheckpointSaver
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.train.__main__ import main as train_job
 from support.faults import loop

@@ -10,11 +10,11 @@ from random import Random
 
 import numpy as np
 
-from hpctrain.encryption.cipher import MAGIC, SecretKey, cobblestone, encrypted_size
-from hpctrain.encryption.data_folder import INDEX, EncryptedFolder
-from hpctrain.encryption.keyring import Keyring
-from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, unwrap, write_wrapped
 from hpctrain.privacy.ledger import ENTRY, Ledger, LedgerFiles
+from hpctrain.security.cipher import MAGIC, SecretKey, cobblestone, encrypted_size
+from hpctrain.security.data_folder import INDEX, EncryptedFolder
+from hpctrain.security.keyring import Keyring
+from hpctrain.security.keys import WRAPPED_KEY, KeySource, unwrap, write_wrapped
 from support.fuzz.mutate import change_bytes
 from support.fuzz.target import MALFORMED, Target, put
 

@@ -128,7 +128,7 @@ class Commands:
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
         patch.setattr("hpctrain.run.run.environment_facts", lambda *_: {"nodes": []})
-        patch.setattr("hpctrain.run.tracked.global_generators", dict)  # unused, and slow to encode
+        patch.setattr("hpctrain.run.saving.tracked.global_generators", dict)  # unused, and slow to encode
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
         patch.setattr(os, "fsync", lambda _: None)
@@ -213,5 +213,5 @@ class Commands:
 def forget_process():
     """What a new process would not know. The second module is that of release 161c021c, whose faults this can find."""
     supervision.cache_clear()
-    for module, name in [("hpctrain.start.request", "OPENED"), ("hpctrain.run.outer_settings", "_RUNS")]:
+    for module, name in [("hpctrain.run.start.request", "OPENED"), ("hpctrain.run.outer_settings", "_RUNS")]:
         getattr(sys.modules.get(module), name, {}).clear()

@@ -15,7 +15,7 @@ world = fit.joined_world()
 from support.wide_models import loop  # noqa: E402
 
 from hpctrain.checkpoint.__main__ import main as checkpoint_command  # noqa: E402
-from hpctrain.start.load import load_continued  # noqa: E402
+from hpctrain.run.start.load import load_continued  # noqa: E402
 from hpctrain.train.run import run_job, run_of  # noqa: E402
 from hpctrain.train.trainer import Trainer  # noqa: E402
 

@@ -11,7 +11,7 @@ import runpy
 import sys
 
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 if __name__ == "__main__":
     leave_compiler_unloaded()

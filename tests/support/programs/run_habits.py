@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 import hpctrain
 from hpctrain.data.order import epoch_order
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 LENGTH, BATCH, EPOCHS = 25, 8, 2  # the last batch has one sample, so other ranks get fillers
 GENERATOR = torch.Generator().manual_seed(1)

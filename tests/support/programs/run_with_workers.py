@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 
 import hpctrain
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 FOLDER, FAULT = Path(sys.argv[1]), sys.argv[2]
 

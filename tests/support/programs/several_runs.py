@@ -20,7 +20,7 @@ from hpctrain.launch.world import join
 
 def main() -> None:
     world = join()
-    from hpctrain.start.load import load_continued
+    from hpctrain.run.start.load import load_continued
     from hpctrain.train.run import run_job, run_of
 
     rank, size = world.group.rank, world.group.size

@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import hpctrain
 from hpctrain.launch.fast_exit import fast_exit
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 
 def exit_code(command: str, stop_at: int) -> object:

@@ -14,7 +14,7 @@ SCRIPT = """
 import json, pathlib
 from hpctrain.launch.world import join
 world = join()
-from hpctrain.start.load import load_continued
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.run import run_job, run_of
 training = "compile=true", "precision=bf16_mixed", "max_steps=3"
 others = "model.kind=mlp", "model.dropout=0", "data.test_fraction=0", "run.curves=false"

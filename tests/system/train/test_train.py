@@ -93,7 +93,7 @@ def test_torch_jobs_never_load_torchs_compiler(launch: Callable, tmp_path: Path)
     short = ("model.engine=torch", "training.max_steps=3", "run.curves=false")
     runs = [[f"run.dir={tmp_path}/{kind}", f"model.kind={kind}", *short, *more] for kind, more in kinds.items()]
     script = (
-        "import sys; from hpctrain.start.load import load_continued; from hpctrain.launch.world import join; "
+        "import sys; from hpctrain.run.start.load import load_continued; from hpctrain.launch.world import join; "
         f"world = join(); from hpctrain.train.run import run_job, run_of; "
         f"[run_job(run_of((loaded := load_continued(None, settings)).job, world), loaded) for settings in {runs}]; "
         "sys.exit(not {'torch._dynamo', 'torch.fx.experimental.symbolic_shapes'}.isdisjoint(sys.modules))"

@@ -21,11 +21,6 @@ from fsspec.implementations.memory import MemoryFileSystem
 from support.s3 import moto_s3
 from support.waiting import wait_for
 
-from hpctrain.backup import index
-from hpctrain.backup.find import find_backup
-from hpctrain.backup.identity import BackupIdentity
-from hpctrain.backup.store import BackupStore
-from hpctrain.backup.upload import Uploader
 from hpctrain.checkpoint import reader
 from hpctrain.checkpoint.__main__ import main
 from hpctrain.checkpoint.best import Best, best_name, write_best
@@ -35,19 +30,24 @@ from hpctrain.errors import CheckpointError, SettingsError
 from hpctrain.job.run_settings import RunSettings, script_settings
 from hpctrain.launch.directory_lock import hold
 from hpctrain.layout.shards import Shard, whole
-from hpctrain.run.backup import RunBackup
-from hpctrain.run.checkpoint_saver import find_checkpoint
+from hpctrain.run.backup import index
+from hpctrain.run.backup.find import find_backup
+from hpctrain.run.backup.identity import BackupIdentity
+from hpctrain.run.backup.run_backup import RunBackup
+from hpctrain.run.backup.store import BackupStore
+from hpctrain.run.backup.upload import Uploader
+from hpctrain.run.saving.checkpoint_saver import find_checkpoint
+from hpctrain.run.start.load import load_command
+from hpctrain.run.start.request import Command
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.start.load import load_command
-from hpctrain.start.request import Command
 
 Patch = pytest.MonkeyPatch
 
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: Patch) -> None:
-    monkeypatch.setattr("hpctrain.run.backup.LOOK_SECONDS", 0.02)
-    monkeypatch.setattr("hpctrain.run.backup.RETRY_SECONDS", 0.02)
+    monkeypatch.setattr("hpctrain.run.backup.run_backup.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("hpctrain.run.backup.run_backup.RETRY_SECONDS", 0.02)
     monkeypatch.setattr("hpctrain.data.sources.retries.FIRST_WAIT_SECONDS", 0.0)
 
 

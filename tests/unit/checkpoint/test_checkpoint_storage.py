@@ -30,8 +30,8 @@ from hpctrain.nn.sequential import Sequential
 from hpctrain.optim.adam import Adam
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.checkpoint_saver import CheckpointSaver
-from hpctrain.run.model_state import ModelState
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
+from hpctrain.run.saving.model_state import ModelState
 
 
 @dataclass

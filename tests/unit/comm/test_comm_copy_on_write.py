@@ -10,9 +10,9 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpctrain.base.system_calls import memfd_create
 from hpctrain.comm.copy_on_write import CopyOnWrite, open_pagemap, runs
 from hpctrain.comm.shared_memory import map_shared
-from hpctrain.system_calls import memfd_create
 
 
 def test_a_view_shows_the_shared_pages_but_those_that_were_written_to() -> None:

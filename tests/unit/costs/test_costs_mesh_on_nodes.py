@@ -17,7 +17,7 @@ from hpctrain.costs.timed_model import TimedModel
 from hpctrain.costs.traffic import Allocation
 from hpctrain.layout.layer_exchanges import Borders, Sum
 from hpctrain.layout.mesh import Mesh
-from hpctrain.schedules.cut import BlockCost
+from hpctrain.layout.schedules.cut import BlockCost
 
 AXES = ("tensor", "domain", "data", "pipeline")
 

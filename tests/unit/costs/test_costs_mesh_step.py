@@ -12,9 +12,9 @@ from hpctrain.costs.strategy import Strategy
 from hpctrain.errors import SettingsError
 from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
 from hpctrain.layout.mesh import Mesh
-from hpctrain.schedules.cut import BlockCost
-from hpctrain.schedules.gpipe_1f1b import accumulate, gpipe
-from hpctrain.schedules.lower import lower
+from hpctrain.layout.schedules.cut import BlockCost
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe
+from hpctrain.layout.schedules.lower import lower
 
 BLOCK = BlockCost(1, 2, 1, output_bytes=10, weight_bytes=100, optimizer_bytes=200, saved_bytes=30, update=0.5)
 LINKS = Links(messages=Link(0, 0.001), shared=Link(0, 0.0001), between=Link(0, 0.1))

@@ -17,11 +17,11 @@ import hpctrain
 from hpctrain import encrypt, key
 from hpctrain.data.sources.kinds import open_source
 from hpctrain.data.sources.source import SourceOptions
-from hpctrain.encryption.array import EncryptedArray
-from hpctrain.encryption.cipher import MAGIC, EncryptingWriter
-from hpctrain.encryption.keyring import Keyring
-from hpctrain.encryption.keys import KeySource
 from hpctrain.errors import AuthenticationError, InputError
+from hpctrain.security.array import EncryptedArray
+from hpctrain.security.cipher import MAGIC, EncryptingWriter
+from hpctrain.security.keyring import Keyring
+from hpctrain.security.keys import KeySource
 
 KEY = "0" * 64
 X, Y = np.random.default_rng(0).random((2000, 4)), np.arange(2000) % 3

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hpctrain.base.system_calls import FileMapping
 from hpctrain.data.sources.npy import open_source
 from hpctrain.data.sources.source import SourceOptions
 from hpctrain.errors import DataError
-from hpctrain.system_calls import FileMapping
 
 Open = Callable[..., Any]
 X = np.random.default_rng(0).normal(size=(12, 3, 2)).astype(np.float32)

@@ -15,14 +15,14 @@ from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.publish import save
 from hpctrain.checkpoint.snapshot import take_snapshot
 from hpctrain.comm.solo import Solo
-from hpctrain.encryption.cipher import SecretKey
-from hpctrain.encryption.keys import WRAPPED_KEY, KeySource, read_wrapped
 from hpctrain.errors import AuthenticationError, InputError
 from hpctrain.job.settings import Checkpoint
 from hpctrain.launch.user_key import run_keys
 from hpctrain.layout.blocks import block
 from hpctrain.layout.shards import Shard
 from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.cipher import SecretKey
+from hpctrain.security.keys import WRAPPED_KEY, KeySource, read_wrapped
 
 WEIGHTS = np.arange(300 * 301, dtype=np.float32).reshape(300, 301)
 FIRST, SECOND = (f"model-0000{number}-of-00003.safetensors" for number in (1, 2))

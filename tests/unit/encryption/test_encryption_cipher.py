@@ -7,10 +7,10 @@ import pytest
 from cryptography.cobblestone import Cobblestone256Decryptor
 
 from hpctrain import key as key_command
-from hpctrain.encryption.cipher import MAGIC, SecretKey, encrypted_size
-from hpctrain.encryption.keys import KeySource
 from hpctrain.errors import AuthenticationError, InputError
 from hpctrain.launch.user_key import key_source
+from hpctrain.security.cipher import MAGIC, SecretKey, encrypted_size
+from hpctrain.security.keys import KeySource
 
 KEY = SecretKey(bytes(range(32)), "run")
 HEAD, CHUNK = len(MAGIC) + 56, 2**14 + 16

@@ -10,15 +10,15 @@ import pytest
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.layers.blocks import LayerBlocks, NewBuilder
-from hpctrain.layers.builder import NnBuilder, TorchBuilder
-from hpctrain.layers.conv import ConvSpec
-from hpctrain.layers.embedding import EmbeddingSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.spec import LayerSpec
-from hpctrain.layers.split import SplitModel
 from hpctrain.layout.parts import Parts
 from hpctrain.models.initial_weights import initial_weights
+from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
+from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
+from hpctrain.models.layers.conv import ConvSpec
+from hpctrain.models.layers.embedding import EmbeddingSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.spec import LayerSpec
+from hpctrain.models.layers.split import SplitModel
 from hpctrain.nn.activation import Tanh
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis

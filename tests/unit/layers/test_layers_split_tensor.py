@@ -11,17 +11,17 @@ import pytest
 
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Model
-from hpctrain.layers.activation import ReluSpec
-from hpctrain.layers.branches import BesideSpec, ResidualSpec
-from hpctrain.layers.embedding import EmbeddingSpec, TiedLinearSpec
-from hpctrain.layers.linear import LinearSpec
-from hpctrain.layers.norm import LayerNormSpec
-from hpctrain.layers.spec import LayerSpec, Shape
-from hpctrain.layers.split import SplitModel
 from hpctrain.layout.parts import Part, held_shape, whole_shape
 from hpctrain.models.build import build_nn, built_in_model, check_shape
 from hpctrain.models.built_in.transformer import transformer
 from hpctrain.models.built_in.unet import unet
+from hpctrain.models.layers.activation import ReluSpec
+from hpctrain.models.layers.branches import BesideSpec, ResidualSpec
+from hpctrain.models.layers.embedding import EmbeddingSpec, TiedLinearSpec
+from hpctrain.models.layers.linear import LinearSpec
+from hpctrain.models.layers.norm import LayerNormSpec
+from hpctrain.models.layers.spec import LayerSpec, Shape
+from hpctrain.models.layers.split import SplitModel
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.parallelize import split_model

@@ -6,14 +6,14 @@ import sys
 
 import torch
 
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 PROGRAM = """
 import json, os, sys
 import torch
 from hpctrain.job.settings import Optimizer
 from hpctrain.optim.build import build_torch_optimizer
-from hpctrain.optim.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
 
 without = os.fork()
 if without:

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of, plain, typed
+from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed
 
 
 class Half(TensorPart):

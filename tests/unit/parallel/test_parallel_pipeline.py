@@ -29,16 +29,16 @@ from hpctrain.data.batch import Batch
 from hpctrain.job.load import load_parallel
 from hpctrain.job.settings import Checkpoint, Model, Optimizer
 from hpctrain.layout.blocks import block, blocks
+from hpctrain.layout.schedules.cut import chunk_ranges
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import loss as nn_loss
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.state import shards
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.checkpoint_saver import CheckpointSaver
-from hpctrain.run.model_state import ModelState
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
+from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.schedules.cut import chunk_ranges
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.step import train_step
 from hpctrain.train.votes import Votes

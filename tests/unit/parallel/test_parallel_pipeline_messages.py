@@ -9,8 +9,8 @@ from support.threads_world import run
 from hpctrain import Group
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import ModelError
+from hpctrain.layout.schedules.instructions import Activation, Gradient
 from hpctrain.parallel.pipeline.messages import StageMessages
-from hpctrain.schedules.instructions import Activation, Gradient
 
 
 def test_a_waiting_stage_says_for_what_in_the_words_of_the_schedule() -> None:

@@ -13,12 +13,12 @@ import torch
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
+from hpctrain.layout.schedules.cut import cut_evenly
 from hpctrain.nn import torch_loss
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.torch_user_module import UserModule
-from hpctrain.schedules.cut import cut_evenly
 from hpctrain.train.engines.torch_engine import TorchEngine
 
 BATCH = Batch(np.random.default_rng(0).random((4, 6)), np.array([0, 2, 1, 1]), np.arange(4), 4, 0, 0)

@@ -26,7 +26,7 @@ from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 from hpctrain.parallel.torch_user_module import UserModule
-from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.torch_support.tracing.torch_deferred_init import materialize
 
 HEADS, HEAD = 6, 4
 WIDTH = HEADS * HEAD

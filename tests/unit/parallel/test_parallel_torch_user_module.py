@@ -10,7 +10,7 @@ import resource, numpy, torch
 from hpctrain import column, row
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.parallelize import split_model
-from hpctrain.tracing.torch_deferred_init import deferred_init, stand_in
+from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, stand_in
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.torch_user_module import UserModule
 

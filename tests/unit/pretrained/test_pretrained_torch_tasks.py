@@ -12,12 +12,12 @@ import torch
 from support.tiny_pretrained import TEMPLATE, VOCABULARY, save_model, texts, write_jsonl
 
 from hpctrain import encrypt, load_job
-from hpctrain.encryption.cipher import MAGIC
 from hpctrain.errors import DataError, InputError, SettingsError
 from hpctrain.job.record import JobRecord
 from hpctrain.launch.user_key import keyring_of
 from hpctrain.run_dir.moved_paths import with_present_paths
-from hpctrain.tracing.torch_deferred_init import materialize
+from hpctrain.security.cipher import MAGIC
+from hpctrain.torch_support.tracing.torch_deferred_init import materialize
 from hpctrain.train.tasks.find_task import create_task
 
 MARKING = TEMPLATE.replace("> {{", "> {{ 'w9' if loop.last and m.role != 'user' }} {{").replace(" <end>", "<end>")

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
+from hpctrain.base.system_calls import pidfd_open
 from hpctrain.launch.open_files import raise_open_files_limit
 from hpctrain.resilience import peers
 from hpctrain.resilience.peers import PeerWatch, has_reported
-from hpctrain.system_calls import pidfd_open
 
 
 class Node:

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.simulate import Simulation, Timeline, Times
 from hpctrain.run.reporters.pipeline_grid import draw
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.simulate import Simulation, Timeline, Times
 
 pytest.importorskip("matplotlib")
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from hpctrain.errors import CheckpointError, ModelError
-from hpctrain.run.state_tree import decode, encode
+from hpctrain.run.saving.state_tree import decode, encode
 
 SEEDED = settings(max_examples=60, derandomize=True, deadline=None)
 NUMPY_TYPES = st.sampled_from(

@@ -4,8 +4,8 @@ import pytest
 from manual_clock import Now
 
 from hpctrain.comm.traffic_counter import TrafficCounter
+from hpctrain.layout.schedules.instructions import Backward, Forward
 from hpctrain.run.timing.step_timer import StepTimer
-from hpctrain.schedules.instructions import Backward, Forward
 
 
 class QueuedGpu:

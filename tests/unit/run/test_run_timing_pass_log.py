@@ -4,8 +4,8 @@ from manual_clock import Now
 
 from hpctrain.comm.trace_json import Trace
 from hpctrain.comm.traffic_counter import TrafficCounter
+from hpctrain.layout.schedules.instructions import Activation, Backward, Forward, Receive, Reduce, Send
 from hpctrain.run.timing.pass_log import PassLog
-from hpctrain.schedules.instructions import Activation, Backward, Forward, Receive, Reduce, Send
 
 
 def test_a_pass_begins_when_its_inputs_are_there(now: Now) -> None:

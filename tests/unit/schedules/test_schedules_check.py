@@ -9,9 +9,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from hpctrain.errors import ScheduleError
-from hpctrain.schedules.check import check
-from hpctrain.schedules.gpipe_1f1b import accumulate, gpipe
-from hpctrain.schedules.instructions import (
+from hpctrain.layout.schedules.check import check
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe
+from hpctrain.layout.schedules.instructions import (
     Activation,
     Backward,
     BackwardWeight,
@@ -22,10 +22,10 @@ from hpctrain.schedules.instructions import (
     Reduce,
     Send,
 )
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.placement import Placement
-from hpctrain.schedules.schedule import Schedule
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.placement import Placement
+from hpctrain.layout.schedules.schedule import Schedule
 
 schedules = st.builds(
     lambda name, stages, micro_batches, chunks, window: lower(

@@ -9,11 +9,11 @@ from random import Random
 import pytest
 
 from hpctrain.errors import SettingsError
-from hpctrain.schedules.cut import BlockCost, chunk_ranges, cut_evenly, fastest_cut, times_of
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.schedule import Schedule
-from hpctrain.schedules.simulate import Simulation, peak_activations
+from hpctrain.layout.schedules.cut import BlockCost, chunk_ranges, cut_evenly, fastest_cut, times_of
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.schedule import Schedule
+from hpctrain.layout.schedules.simulate import Simulation, peak_activations
 
 
 def schedule_of(kind: str, stages: int, micro_batches: int = 8) -> Schedule:

@@ -1,7 +1,7 @@
-from hpctrain.schedules.draw import draw
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.simulate import Simulation, Timeline, Times
+from hpctrain.layout.schedules.draw import draw
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.simulate import Simulation, Timeline, Times
 
 
 def timeline(name: str, stages: int, micro_batches: int) -> Timeline:

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from hpctrain.errors import ScheduleError
-from hpctrain.schedules.check import check
-from hpctrain.schedules.exchanges import with_exchanges
-from hpctrain.schedules.instructions import Activation, Exchange, Gradient, Pass, Reduce
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.schedule import forward_only
+from hpctrain.layout.schedules.check import check
+from hpctrain.layout.schedules.exchanges import with_exchanges
+from hpctrain.layout.schedules.instructions import Activation, Exchange, Gradient, Pass, Reduce
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.schedule import forward_only
 
 
 @pytest.mark.parametrize("stages", [2, 3, 4, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 5, 6, 7, 8))])

@@ -1,5 +1,5 @@
-from hpctrain.schedules.gpipe_1f1b import accumulate, gpipe, one_forward_one_backward
-from hpctrain.schedules.instructions import Backward, Forward, Reduce
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe, one_forward_one_backward
+from hpctrain.layout.schedules.instructions import Backward, Forward, Reduce
 
 
 def test_accumulation_is_forward_and_backward_of_one_after_the_other() -> None:

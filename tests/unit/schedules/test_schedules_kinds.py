@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.errors import SettingsError
-from hpctrain.schedules.check import check
-from hpctrain.schedules.gpipe_1f1b import accumulate
-from hpctrain.schedules.instructions import Backward, BackwardWeight, Receive, Reduce, Send
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.schedule import Schedule, forward_only
-from hpctrain.schedules.simulate import Simulation, Timeline, Times, peak_activations
+from hpctrain.layout.schedules.check import check
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate
+from hpctrain.layout.schedules.instructions import Backward, BackwardWeight, Receive, Reduce, Send
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.schedule import Schedule, forward_only
+from hpctrain.layout.schedules.simulate import Simulation, Timeline, Times, peak_activations
 
 names = st.sampled_from(sorted(SCHEDULES))
 stages = st.integers(1, 8)

@@ -1,11 +1,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.schedules.gpipe_1f1b import accumulate, gpipe, one_forward_one_backward
-from hpctrain.schedules.instructions import Activation, Backward, Forward, Gradient, Receive, Reduce, Send
-from hpctrain.schedules.lower import lower, tag_of, tag_of_kind
-from hpctrain.schedules.placement import Placement
-from hpctrain.schedules.schedule import Schedule
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe, one_forward_one_backward
+from hpctrain.layout.schedules.instructions import Activation, Backward, Forward, Gradient, Receive, Reduce, Send
+from hpctrain.layout.schedules.lower import lower, tag_of, tag_of_kind
+from hpctrain.layout.schedules.placement import Placement
+from hpctrain.layout.schedules.schedule import Schedule
 
 
 def test_one_stage_needs_no_messages() -> None:

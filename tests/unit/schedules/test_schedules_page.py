@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.formatting import percent
-from hpctrain.schedules.kinds import SCHEDULES
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.simulate import Simulation, Times, peak_activations
+from hpctrain.base.formatting import percent
+from hpctrain.layout.schedules.kinds import SCHEDULES
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.simulate import Simulation, Times, peak_activations
 
 STAGES, MICRO_BATCHES = 4, 8
 PAGE = (Path(__file__).parents[3] / "docs" / "pipeline.md").read_text()

@@ -1,7 +1,7 @@
 import pytest
 
-from hpctrain.schedules.instructions import Activation, Gradient
-from hpctrain.schedules.placement import Placement
+from hpctrain.layout.schedules.instructions import Activation, Gradient
+from hpctrain.layout.schedules.placement import Placement
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
 import pytest
 
-from hpctrain.schedules.gpipe_1f1b import accumulate, gpipe, interleaved_1f1b, one_forward_one_backward
-from hpctrain.schedules.instructions import Backward, Forward
-from hpctrain.schedules.lower import lower
-from hpctrain.schedules.schedule import Schedule
-from hpctrain.schedules.simulate import Interval, Simulation, Times, peak_activations
+from hpctrain.layout.schedules.gpipe_1f1b import accumulate, gpipe, interleaved_1f1b, one_forward_one_backward
+from hpctrain.layout.schedules.instructions import Backward, Forward
+from hpctrain.layout.schedules.lower import lower
+from hpctrain.layout.schedules.schedule import Schedule
+from hpctrain.layout.schedules.simulate import Interval, Simulation, Times, peak_activations
 
 
 def test_a_pass_begins_when_its_message_is_there_and_its_stage_is_free() -> None:

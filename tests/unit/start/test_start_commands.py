@@ -12,11 +12,11 @@ import pytest
 from support.histories.commands import Killed
 
 import hpctrain
-from hpctrain.backup.store import BackupStore
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.errors import SettingsError
 from hpctrain.key import main as key_main
 from hpctrain.launch.supervision import supervision
+from hpctrain.run.backup.store import BackupStore
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
 

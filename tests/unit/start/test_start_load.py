@@ -12,10 +12,10 @@ from hpctrain.errors import DataError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
+from hpctrain.run.start.load import load_command, load_continued
+from hpctrain.run.start.request import Command
 from hpctrain.run_dir.find_run import find_run
 from hpctrain.run_dir.run_dir import RunDir
-from hpctrain.start.load import load_command, load_continued
-from hpctrain.start.request import Command
 
 AGAIN = ("run.dir=run", "run.resume=auto")
 

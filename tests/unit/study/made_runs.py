@@ -14,8 +14,8 @@ import numpy as np
 from hpctrain.costs.links import Link, Links
 from hpctrain.costs.timed_model import TimedModel
 from hpctrain.job.load import load_job
+from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.parallel.plan import Plan
-from hpctrain.schedules.cut import BlockCost
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.runs.launch import launch
 from hpctrain.study.runs.options import StudyOptions

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 from markdown_it import MarkdownIt
 
-from hpctrain.printable import one_line
+from hpctrain.base.printable import one_line
 from hpctrain.study.report.markdown import fenced, inline
 
 PARSER = MarkdownIt("commonmark").enable(["table", "strikethrough"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hpctrain.tracing.torch_snapshot import BufferSnapshot, Stamp
+from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot, Stamp
 
 
 def test_running_statistics_come_back_where_nothing_tells_of_their_change(monkeypatch: pytest.MonkeyPatch) -> None:

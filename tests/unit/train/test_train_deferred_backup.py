@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from support.threads_world import run
 
-from hpctrain.backup.find import FoundBackup
-from hpctrain.backup.index import BackupIndex
-from hpctrain.backup.store import BackupStore
 from hpctrain.comm.communicator import Communicator
 from hpctrain.errors import SettingsError
 from hpctrain.job.record import record_content
 from hpctrain.job.settings import Job
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.start.load import load_continued
+from hpctrain.run.backup.find import FoundBackup
+from hpctrain.run.backup.index import BackupIndex
+from hpctrain.run.backup.store import BackupStore
+from hpctrain.run.start.load import load_continued
 from hpctrain.train.deferred_backup import DeferredBackup
 
 
@@ -32,7 +32,7 @@ def restore(folder: Path, num_ranks: int, recorded: str, *given: str) -> tuple[l
 
     with pytest.MonkeyPatch.context() as patch:
         found = FoundBackup(BackupStore(""), "", index)
-        patch.setattr("hpctrain.start.evidence.find_backup", lambda *_: questions.append(1) or found)
+        patch.setattr("hpctrain.run.start.evidence.find_backup", lambda *_: questions.append(1) or found)
         return run(3, on_rank), len(questions)
 
 

@@ -12,8 +12,8 @@ from hpctrain.costs.links import Link
 from hpctrain.errors import MeshError, ModelError, SettingsError
 from hpctrain.job.load import load_job
 from hpctrain.layout.layer_exchanges import Sum
+from hpctrain.layout.schedules.cut import BlockCost
 from hpctrain.parallel.plan import Plan
-from hpctrain.schedules.cut import BlockCost
 from hpctrain.train.forecast.choose_strategy import StrategyChoice, choose, sent_bytes
 from hpctrain.train.forecast.node_model import NodeModel
 from hpctrain.train.forecast.strategy_candidates import chosen_before

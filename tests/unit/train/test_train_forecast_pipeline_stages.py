@@ -4,8 +4,8 @@ import pytest
 
 from hpctrain.costs.links import Link
 from hpctrain.job.load import load_job
-from hpctrain.schedules.cut import BlockCost
-from hpctrain.schedules.placement import Placement
+from hpctrain.layout.schedules.cut import BlockCost
+from hpctrain.layout.schedules.placement import Placement
 from hpctrain.train.forecast.node_model import NodeModel
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, largest_micro_batch, step_schedule
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.run.torch_reader import SampleReader
+from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_samples import TaskSamples
 

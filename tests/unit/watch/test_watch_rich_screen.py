@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
+from hpctrain.base.printable import printable
 from hpctrain.comm.flight_log import NOBODY, OPEN, Record
-from hpctrain.printable import printable
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.watch.rank_states import RankState

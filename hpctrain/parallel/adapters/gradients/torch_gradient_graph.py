@@ -13,7 +13,7 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.nn.torch_autograd import refuse_second_derivative
+from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 
 
 def attach_graphs(

@@ -26,8 +26,8 @@ from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
-from hpctrain.parallel.parts.torch_part import TensorPart, name_of
-from hpctrain.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.torch_part import TensorPart, name_of
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 Function = Callable[..., Any]
 

@@ -24,14 +24,14 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.adapters.gradients.torch_grad_scaler import create_scales_on_demand
 from hpctrain.parallel.adapters.gradients.torch_gradient_part import GradientLayout, GradientPart, GradientValues
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
-from hpctrain.parallel.parts.torch_constructors import watch_constructors
-from hpctrain.parallel.parts.torch_part import plain
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support.torch_constructors import watch_constructors
+from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
+from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from hpctrain.base.formatting import count
 from hpctrain.collectives import by_size
 from hpctrain.collectives.combine import combine, combine_steps, run_steps
 from hpctrain.collectives.group import Group
@@ -25,7 +26,6 @@ from hpctrain.comm.background import Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.comm.fence import Fence
 from hpctrain.comm.operation import Op
-from hpctrain.formatting import count
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.averaging import BackgroundCollectives, CompressionErrors
 from hpctrain.parallel.data.gradient_sync.gradient_sync import (

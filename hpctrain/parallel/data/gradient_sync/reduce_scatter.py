@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpctrain.arrays.library import host_buffer, library_of, stream_of
+from hpctrain.base.formatting import count
 from hpctrain.collectives.group import Group
 from hpctrain.comm.background import limited_thread_level
 from hpctrain.comm.backoff import Backoff
 from hpctrain.comm.communicator import Steps, run
 from hpctrain.comm.operation import Op
-from hpctrain.formatting import count
 from hpctrain.job.settings import Parallel
 from hpctrain.parallel.data.gather_buckets import gather_buckets
 from hpctrain.parallel.data.gradient_sync.all_reduce import CompressedGradients

@@ -43,7 +43,7 @@ from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
-from hpctrain.parallel.parts.torch_part import plain
+from hpctrain.torch_support.torch_part import plain
 
 _START = -1, -1, False  # in the place of the last two buckets, before the first of a pass
 _CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile

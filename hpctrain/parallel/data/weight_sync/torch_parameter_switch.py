@@ -20,7 +20,7 @@ from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import (
     unmarked_class,
     unsharded_class,
 )
-from hpctrain.parallel.parts.torch_part import TensorPart, plain
+from hpctrain.torch_support.torch_part import TensorPart, plain
 
 
 class ParameterSwitch:

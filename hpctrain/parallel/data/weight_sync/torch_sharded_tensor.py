@@ -30,8 +30,8 @@ from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.checkpoint import CheckpointPolicy
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.parts.torch_assignments import watch_assignments
-from hpctrain.parallel.parts.torch_part import TensorPart, plain
+from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.torch_part import TensorPart, plain
 
 _SHAPE_ONLY = frozenset(
     {

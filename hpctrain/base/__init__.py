@@ -1,0 +1,1 @@
+"""Formatting, files and system calls, which every other part may import."""

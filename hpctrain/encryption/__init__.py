@@ -1,1 +1,0 @@
-"""Authenticated encryption of files, and their keys: see docs/encryption.md."""

@@ -1,0 +1,1 @@
+"""How the loaders of a run read their batches."""

@@ -1,0 +1,110 @@
+"""Where the batches of a script's loader come from: each replica gets its part of every global batch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass
+from itertools import tee
+from typing import TYPE_CHECKING, Any, Protocol
+
+from hpctrain.data.order import SampleOrder, batch_of, epoch_order, ids_at, num_batches
+from hpctrain.data.rows import RowRange
+
+if TYPE_CHECKING:
+    from hpctrain.collectives.group import Group
+    from hpctrain.run.loading.torch_reader import SampleReader
+
+
+@dataclass(frozen=True)
+class Replica:
+    """Which part of each global batch this rank gets: the samples `number::count`; none if `number >= count`."""
+
+    number: int
+    count: int
+
+    def part(self, samples: Any) -> Any:
+        """Of a sequence."""
+        return samples[self.number :: self.count] if self.number < self.count else samples[:0]
+
+
+@dataclass(frozen=True)
+class LoadedBatch:
+    """This rank's part of a global batch.
+
+    Attributes:
+        data: the result of the collate function. Without samples of its own, it has one of another rank: a filler.
+        num_samples: without the filler.
+        global_size: of the global batch.
+        is_last: whether it is known to be the last one of the pass.
+        state: what `BatchSource.batches` needs to continue after it, besides the position; see `state_tree`.
+    """
+
+    data: Any
+    num_samples: int
+    global_size: int
+    is_last: bool
+    state: Any = None
+
+
+class BatchSource(Protocol):
+    """A data set that is cut into global batches."""
+
+    @property
+    def description(self) -> str:
+        """All that positions in it depend on, e.g. "1,000 samples in shuffled batches of 64"."""
+
+    @property
+    def length(self) -> int | None:
+        """The number of global batches in a pass, if it is known."""
+
+    def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
+        """Those of a pass from number `start` on, equally many on all ranks; `state` is that of the one before."""
+
+
+def of_all_replicas(world: Group, state: Any) -> Any:
+    """The state of a batch for a checkpoint: that of a divided stream has the places of all replicas. All ranks."""
+    if state is None or state["readers"][0] == 1:
+        return state
+    places = {number: own for some in world.comm.gather_objects(state["places"]) for number, own in some.items()}
+    return {**state, "places": places}
+
+
+@dataclass(frozen=True)
+class IndexedSource:
+    """Implements `BatchSource` for a map-style data set."""
+
+    reader: SampleReader
+    num_samples: int
+    batch_size: int
+    seed: int
+    shuffle: bool
+    drop_last: bool
+    order: SampleOrder = "auto"
+
+    @property
+    def description(self) -> str:
+        """See `BatchSource`."""
+        batches = f"{'shuffled ' * self.shuffle}{'full ' * self.drop_last}batches"
+        return f"{self.num_samples:,} samples in {batches} of {self.batch_size:,}"
+
+    @property
+    def length(self) -> int:
+        """See `BatchSource`."""
+        return self.num_samples // self.batch_size if self.drop_last else num_batches(self.num_samples, self.batch_size)
+
+    def batches(self, epoch: int, replica: Replica, start: int, state: Any) -> Generator[LoadedBatch]:
+        """They need no state."""
+        from hpctrain.run.loading.torch_reader import SampleRequest
+
+        length, numbers = self.num_samples, range(start, self.length)
+        order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
+
+        def part(number: int) -> tuple[SampleRequest, int, int]:
+            batch = batch_of(length, self.batch_size, number)
+            own = replica.part(batch)
+            return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch)
+
+        ahead, current = tee(map(part, numbers))  # workers read ahead
+        results = self.reader.read(request for request, _, _ in ahead)
+        for number, (_, num_own, global_size), (data,) in zip(numbers, current, results, strict=True):
+            yield LoadedBatch(data, num_own, global_size, number == numbers[-1])

@@ -1,0 +1,1 @@
+"""What a run saves in its checkpoints, and when."""

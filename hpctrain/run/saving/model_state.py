@@ -1,0 +1,143 @@
+"""A distributed model and its optimizers in a checkpoint: each rank writes and reads only its part.
+
+model/... optimizer/...             as one process would hold them
+rank-0003/strategy/...              errors made by compression, outer momentum, ...
+rank-0003/model/... optimizer/...   if each rank has its own weights
+
+The names of each further model of a run begin with its own: "critic.model/...".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from hpctrain.checkpoint.node_memory import NodeSnapshot
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.snapshot import CheckpointSnapshot, take_snapshot
+from hpctrain.layout.shards import Slices
+from hpctrain.parallel.state import Segment, shards
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.saving.checkpoint_saver import Snapshots
+
+
+@dataclass(frozen=True)
+class ModelState:
+    """All ranks call each method.
+
+    Attributes:
+        prefix: of the names of its arrays.
+    """
+
+    synchronizer: Synchronizer
+    prefix: str = ""
+
+    def layout(self) -> dict[str, Any]:
+        """What must be the same for a rank to continue with its own state."""
+        plan = self.synchronizer.plan
+        return {
+            "world_size": plan.world.size,
+            "strategy": self.synchronizer.strategy,
+            "cut": plan.parts_checksum(self.synchronizer.trained),
+            "nodes": plan.nodes_of_state(),
+            **({"node_sums": True} if plan.has_errors_of_node_sums() else {}),
+            **({"channels_last": permuted} if (permuted := self._permuted()) else {}),
+        }
+
+    def _permuted(self) -> list[str]:
+        """Names of the parameters that do not lie in C order in their buckets, on any stage."""
+        buckets = self.synchronizer.trainable.buckets
+        own = [name for bucket in buckets for name, order in zip(bucket.names, bucket.orders, strict=True) if order]
+        return sorted(set().union(*self.synchronizer.plan.axes["pipeline"].comm.gather_objects(own)))
+
+    def snapshots(self) -> Snapshots:
+        """The state of this rank alone, and then its part of the common state.
+
+        If each rank has its own weights, their mean takes their place for the second.
+        """
+        synchronizer = self.synchronizer
+        weights = [f"model/{name}" for name in synchronizer.trained]
+        with synchronizer.state.own_state():
+            yield self._snapshot(self._own_segments(), [f"{self._own_kind}/{name}" for name in weights])
+        with synchronizer.state.full_state() as segments:
+            yield self._snapshot(segments, weights)
+
+    def _snapshot(self, segments: Iterable[Segment], weights: Iterable[str]) -> CheckpointSnapshot:
+        comm, prefix = self.synchronizer.plan.world.comm, self.prefix
+        named = (replace(segment, name=prefix + segment.name) for segment in segments)
+        return take_snapshot(comm, shards(comm, named), [prefix + name for name in weights])
+
+    @property
+    def _own_kind(self) -> str:
+        return f"rank-{self.synchronizer.plan.world.rank:04d}"
+
+    def _own_segments(self) -> Iterator[Segment]:
+        for name, array in self.synchronizer.plan.state().items():
+            yield Segment(f"{self._own_kind}/strategy/{name}", array.shape, 0, array)
+        for segment in self.synchronizer.state.replica():
+            yield replace(segment, name=f"{self._own_kind}/{segment.name}")
+
+    def _saved_by_others(self, names: Iterable[str]) -> list[str]:
+        """Arrays of which this rank may load more than it saves: weights with sharded master copies, and tied ones."""
+        synchronizer = self.synchronizer
+        whole = () if synchronizer.plan.weight_sync.on_demand else {f"model/{name}" for name in synchronizer.trained}
+        return [self.prefix + name for name in names if name in whole or synchronizer.state.is_counted_elsewhere(name)]
+
+    def load(self, checkpoint: Checkpoint, layout: Mapping[str, Any]) -> tuple[str, ...]:
+        """Load a checkpoint of any run with this model; returns notes for the user, the same on every rank.
+
+        `layout`: of the run that wrote it. State that belongs to a single rank is restored if the number of ranks and
+        the strategy are the same; state of a node, if ranks are also on the same nodes. Raises CheckpointError if the
+        checkpoint is of another model, or if such state does not fit.
+        """
+        synchronizer, now = self.synchronizer, self.layout()
+        common = ArraysBelow(checkpoint, self.prefix)
+        if isinstance(checkpoint, NodeSnapshot):
+            checkpoint.fetch(self._saved_by_others(common.arrays), synchronizer.plan.world.comm)
+        if not any(name.startswith("rank-") for name in common.arrays):
+            synchronizer.state.load_full_state(common)
+            return ()
+        if any(layout.get(key, "") != now[key] for key in ("world_size", "strategy", "cut")):
+            synchronizer.state.load_full_state(common)
+            return (
+                f"continues from the model alone: the state of single ranks ({layout.get('world_size')} ranks, "
+                f"{layout.get('strategy')}) does not fit {now['world_size']} ranks with {now['strategy']}"
+                + (", each with its part of the model" if now["cut"] else ""),
+            )
+        by_rank = "node_sums" in now and not layout.get("nodes")
+        if not by_rank and any(layout.get(key, []) != now.get(key, []) for key in ("nodes", "node_sums")):
+            synchronizer.state.load_full_state(common)
+            return (
+                "continues with compression errors of zero: those of the checkpoint belong to other ranks or nodes",
+            )
+        by_buckets = any("/strategy/" in name and "/strategy/precision/" not in name for name in common.arrays)
+        if by_buckets and layout.get("channels_last") != now.get("channels_last"):
+            synchronizer.state.load_full_state(common)
+            return ("continues from the model alone: the state of single ranks is of weights in another memory format",)
+        plan, own = synchronizer.plan, ArraysBelow(checkpoint, f"{self.prefix}{self._own_kind}/")
+        synchronizer.state.load_full_state(own if plan.weight_sync.has_replicas else common)
+        kept = [name for name in own.arrays if name.startswith("strategy/")]
+        plan.load_state({name.removeprefix("strategy/"): own.read(name) for name in kept}, by_rank=by_rank)
+        if any("/strategy/weight_sync/" in name for name in common.arrays) and not plan.weight_sync.state():
+            return (
+                "the checkpoint is of an older version, which stored the optimizer's state by rank: the run continues "
+                "with the weights, and a new state of the optimizer",
+            )
+        return ()
+
+
+class ArraysBelow:
+    """Implements `StateSource`: the arrays of a checkpoint whose names begin with a prefix, by the rest of these."""
+
+    def __init__(self, checkpoint: Checkpoint, prefix: str) -> None:
+        self._checkpoint, self._prefix = checkpoint, prefix
+        self.arrays = {
+            name.removeprefix(prefix): stored for name, stored in checkpoint.arrays.items() if name.startswith(prefix)
+        }
+
+    def read(self, name: str, slices: Slices | None = None) -> np.ndarray:
+        """Reads from the checkpoint."""
+        return self._checkpoint.read(self._prefix + name, slices)

@@ -1,0 +1,243 @@
+"""`TrackedState`: the objects whose state the checkpoints of a run hold, by their names.
+
+A distributed model and its optimizers are written in parallel: see `model_state.py`. Any other object is a tree (see
+`state_tree.py`) below "tracked/NAME/" if it is the same on all ranks, and else below "tracked-0003/NAME/" for each.
+The entry "tracked" of the checkpoint's state says which it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from hashlib import blake2b
+from typing import Any
+
+import numpy as np
+
+from hpctrain.arrays.global_generators import Stateful, global_generators, seed_generator
+from hpctrain.base.formatting import listed
+from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
+from hpctrain.checkpoint.publish import not_finite_error
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.checkpoint.snapshot import take_snapshot
+from hpctrain.collectives.group import Group
+from hpctrain.errors import CheckpointError, HpctrainError, ModelError, SettingsError
+from hpctrain.layout.rank_group import RankGroup
+from hpctrain.parallel.state import Segment, shards
+from hpctrain.run.not_finite import nan_parameters, not_finite_parts
+from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.model_state import ArraysBelow, ModelState
+from hpctrain.run.saving.state_tree import Arrays, decode, encode
+from hpctrain.run.saving.stateful import on_present_devices, stateful
+from hpctrain.run.saving.tracked_model import TrackedModel, tracked_model
+
+FORMAT = 1
+_GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
+
+
+class TrackedState:
+    """All ranks call each method.
+
+    Attributes:
+        objects: by their names.
+    """
+
+    def __init__(self, world: Group, checkpoint: Checkpoint | None, note: Callable[[str], None]) -> None:
+        """`checkpoint`: the one that the run continues. Raises SettingsError if it has a newer format."""
+        self._world, self._checkpoint, self._note = world, checkpoint, note
+        self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
+        before = checkpoint.state.get("tracked", {}) if checkpoint else {}
+        if before.get("format", FORMAT) != FORMAT:
+            raise SettingsError(
+                f"the tracked objects of the checkpoint have format {before['format']!r}, but this version of hpctrain "
+                f"reads format {FORMAT}: install a newer one"
+            )
+        self._saved: Mapping[str, Any] = before.get("objects", {})
+        self._size_before: int = before.get("world_size", world.size)
+        self.objects: dict[str, Any] = {}
+        self._models: dict[str, TrackedModel] = {}
+        self._at_start = {name: _digest(encode(one.get(), name)) for name, one in global_generators().items()}
+        self._generators: dict[str, Any] = {}  # their states in the checkpoint
+        self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
+
+    @property
+    def models(self) -> list[TrackedModel]:
+        """Those that are distributed."""
+        return [model for model in self._models.values() if model.is_distributed]
+
+    def add(self, named: Mapping[str, Any]) -> None:
+        """Track these objects, and load their states if the run is continued. Raises ModelError."""
+        if any(names != sorted(named) for names in self._ranks.gather(sorted(named))):
+            raise ModelError("run.track() got other names on some ranks: track the same objects on all")
+        for name in named:
+            if not name.isidentifier():
+                raise ModelError(f"run.track() got the name {name!r}: use only letters, digits and underscores")
+        is_new = {name: name not in self.objects for name in named}
+        self.objects |= named
+        for name, thing in named.items():
+            self._models.pop(name, None)
+            if model := tracked_model(thing):
+                self._models[name] = model
+        for name in sorted(named, key=lambda name: name not in self._models):  # a scheduler after its optimizer
+            if self._is_part_of_model(name):
+                continue
+            self._ranks.each(partial(self._check, name))
+            if self._checkpoint and is_new[name]:
+                self._ranks.each(partial(self._restore, self._checkpoint, name))
+            if name not in self._models:
+                self._not_finite[name] = {*not_finite_parts(self._stateful(name).get())}
+
+    def find_diverged(self, step: int) -> list[str]:
+        """The objects that have got values that are not finite; each only once, since a loss may be among them.
+
+        Raises NonFiniteLossError if they are certainly weights, as a save does for those of a distributed model.
+        """
+        diverged, weights = [], []
+        for name, before in self._not_finite.items():
+            if name not in self._models and not before.issuperset(not_finite_parts(self._stateful(name).get())):
+                diverged.append(name)
+                weights += [f"{name}.{parameter}" for parameter in nan_parameters(self.objects[name])]
+        of_all = self._ranks.gather((diverged, weights[:1]))
+        for _, names in of_all:
+            if names:
+                raise not_finite_error(step, names)
+        diverged = sorted({name for names, _ in of_all for name in names})
+        for name in diverged:
+            del self._not_finite[name]
+        return diverged
+
+    def _is_part_of_model(self, name: str) -> bool:
+        """Whether it is saved with a model that is tracked under an earlier name."""
+        model = self._models.get(name)
+        first = next((other for other, known in self._models.items() if model and known.module is model.module), name)
+        return first != name
+
+    def _stateful(self, name: str) -> Stateful:
+        model = self._models.get(name)
+        return model.whole() if model else stateful(name, self.objects[name])
+
+    def _check(self, name: str) -> None:
+        if name not in self._models:
+            encode(self._stateful(name).get(), name)
+        else:
+            encode(self._models[name].options().get(), name)
+
+    def _restore(self, checkpoint: Checkpoint, name: str) -> None:
+        entry, model = self._saved.get(name), self._models.get(name)
+        if entry is None:
+            self._note(f"{name} is not in the checkpoint, so it keeps its present state")
+            return
+        if ("is_model" in entry) != bool(model):
+            was, now = ("", " not") if model is None else (" not", "")
+            raise ModelError(
+                f"{name} was{was} distributed when the checkpoint was written, but is{now} now: call run.track() after "
+                "distribute(), with the same objects in the same order"
+            )
+        if entry["is_own"] and self._size_before != self._world.size:
+            self._note(f"{name} differed between the {self._size_before} ranks: all continue with that of rank 0")
+        try:
+            if model and "layout" in entry:
+                for message in ModelState(model.synchronizer, entry["prefix"]).load(checkpoint, entry["layout"]):
+                    self._note(message)
+            loaded = model.options() if model and "layout" in entry else self._stateful(name)
+            present = None if model else loaded.get()
+            saved = self._read(checkpoint, name, self._world.rank if self._size_before == self._world.size else 0)
+            loaded.set(on_present_devices(saved, present))
+        except UnreadableSnapshotError:
+            raise
+        except Exception as error:
+            cause = f"{error}" if isinstance(error, HpctrainError) else f"{type(error).__name__}: {error}"
+            raise ModelError(
+                f"{name} cannot be loaded from {checkpoint.path}: {cause[:600]}. Create it as before, or start "
+                "again in another directory"
+            ) from None
+
+    def _read(self, checkpoint: Checkpoint, name: str, rank: int) -> Any:
+        return decode(ArraysBelow(checkpoint, f"{_kind(rank, is_own=self._saved[name]['is_own'])}/{name}/").read)
+
+    def restore_generators(self) -> None:
+        """Set the global generators as they were at the checkpoint. A rank that did not exist gets a new seed."""
+        rank = self._world.rank
+        for name, generator in global_generators().items():
+            entry = self._saved.get(_GENERATOR + name)
+            if self._checkpoint is None or entry is None:
+                continue
+            if entry["is_own"] and rank >= self._size_before:
+                seed_generator(name, hash((self._checkpoint.step, rank)) % 2**63)
+                continue
+            if name not in self._generators:
+                self._generators[name] = self._read(self._checkpoint, _GENERATOR + name, rank)
+            generator.set(self._generators[name])
+
+    def end_restoring(self) -> None:
+        """Training goes on: raise ModelError if some state would be lost."""
+        if late := [name for name, thing in self.objects.items() if name not in self._models and tracked_model(thing)]:
+            raise ModelError(
+                f"{listed(late)} was tracked before it was distributed: call run.track() after distribute()"
+            )
+        missing = [name for name in self._saved if name not in self.objects and not name.startswith(_GENERATOR)]
+        if self._checkpoint and missing:
+            raise ModelError(
+                f"the checkpoint {self._checkpoint.path} has the state of {listed(missing)}: pass all of it to "
+                "run.track() before the first step, or start again in another directory"
+            )
+        self._checkpoint, self._generators = None, {}
+
+    def collect(self, *, with_generators: bool) -> tuple[dict[str, Any], Snapshots]:
+        """The entry for the state of a checkpoint, and its arrays. Raises CheckpointError."""
+        entries: dict[str, dict[str, Any]] = {}
+        in_parallel: list[ModelState] = []
+        sources = {}
+        for name in self.objects:
+            if self._is_part_of_model(name):
+                continue
+            entries[name], sources[name] = {}, self._stateful(name)
+            if model := self._models.get(name):
+                entries[name]["is_model"] = True
+                if not any(self._ranks.gather(not model.has_only_arrays())):
+                    state = ModelState(model.synchronizer, f"{name}." if in_parallel else "")
+                    entries[name] |= {"prefix": state.prefix, "layout": state.layout()}
+                    in_parallel.append(state)
+                    sources[name] = model.options()
+        if with_generators:
+            sources |= {_GENERATOR + name: generator for name, generator in global_generators().items()}
+        try:
+            trees = self._ranks.each(lambda: {name: encode(source.get(), name) for name, source in sources.items()})
+        except ModelError as error:
+            raise CheckpointError(f"no checkpoint is written: {error}") from None
+        digests = {name: _digest(arrays) for name, arrays in trees.items()}
+        unused = {
+            _GENERATOR + name for name, digest in self._at_start.items() if digests.get(_GENERATOR + name) == digest
+        }
+        of_all = self._ranks.gather((digests, unused))
+        for name in [*trees]:
+            if all(name in unchanged for _, unchanged in of_all) or any(name not in own for own, _ in of_all):
+                del trees[name]
+            else:
+                entries.setdefault(name, {})["is_own"] = any(own[name] != digests[name] for own, _ in of_all)
+        entry = {"format": FORMAT, "world_size": self._world.size, "objects": entries}
+        return entry, self._snapshots(in_parallel, trees, entries)
+
+    def _snapshots(
+        self, models: list[ModelState], trees: Mapping[str, Arrays], entries: Mapping[str, Any]
+    ) -> Snapshots:
+        def segments() -> Iterator[Segment]:
+            for name, arrays in trees.items():
+                kind = _kind(self._world.rank, is_own=entries[name]["is_own"])
+                yield from (Segment(f"{kind}/{name}/{key}", array.shape, 0, array) for key, array in arrays.items())
+
+        if trees:
+            yield take_snapshot(self._world.comm, shards(self._world.comm, segments()))
+        for model in models:
+            yield from model.snapshots()
+
+
+def _kind(rank: int, *, is_own: bool) -> str:
+    return f"tracked-{rank:04d}" if is_own else "tracked"
+
+
+def _digest(arrays: Arrays) -> bytes:
+    digest = blake2b(digest_size=16)
+    for array in arrays.values():
+        digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return digest.digest()

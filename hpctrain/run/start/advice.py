@@ -1,0 +1,33 @@
+"""How the user resumes a run that has stopped."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hpctrain.base.printable import shell_line
+from hpctrain.launch.environment import SETTINGS, slurm_array_element, slurm_job_id
+from hpctrain.run.start.request import StartRequest
+
+SAME_COMMAND = "the same command"
+
+
+def how_to_resume(request: StartRequest, directory: Path) -> str:
+    """What to type, for the run in this directory."""
+    given = request.run
+    if request.is_supervised and request.has_outer_dir:
+        if not slurm_job_id():
+            return SAME_COMMAND
+        # The batch script may have named the directory after the job, and the next job has another number.
+        of_job = Path(given.dir)
+        settings = [f"run.dir={of_job.parent if of_job.name == slurm_array_element() else of_job}"]
+    elif given.dir and given.resume == "auto":
+        return SAME_COMMAND
+    elif given.dir and request.is_script and not request.has_outer_dir:
+        settings = ["run.resume=auto"]  # a directory would also be that of its other runs
+    else:
+        settings = [f"run.dir={given.dir or directory}", "run.resume=auto"]
+    if not request.is_script:
+        return f"{SAME_COMMAND} and {shell_line(settings)}"
+    if request.is_supervised:
+        return f"{SAME_COMMAND}, with {shell_line(settings)} before the --"
+    return f"{SAME_COMMAND}, with {SETTINGS}={shell_line([shell_line(settings)])}"

@@ -1,0 +1,195 @@
+"""Decides a start, and loads its settings: those that the user does not give are those of the run's job.json."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from hpctrain.base.url import has_hidden_credentials, without_credentials
+from hpctrain.errors import SettingsError
+from hpctrain.job.describe import written
+from hpctrain.job.inherit import OF_ONE_START, inherit
+from hpctrain.job.load import job_of
+from hpctrain.job.record import JobRecord, read_record
+from hpctrain.job.run_settings import is_of_scripts, script_job
+from hpctrain.job.settings import Job
+from hpctrain.job.source import JobSource
+from hpctrain.launch.supervision import Orders
+from hpctrain.run.start.decision import Start
+from hpctrain.run.start.evidence import check_has_credentials
+from hpctrain.run.start.request import Command, StartRequest
+from hpctrain.run.start.search import RunSearch
+from hpctrain.run_dir.moved_paths import with_present_paths
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.run_dir.trust import check_writers
+
+
+@dataclass(frozen=True)
+class LoadedJob:
+    """A start with its settings.
+
+    Attributes:
+        record: of the run that it continues, if any.
+        notes: for the user.
+        changes: by the name of each setting that differs from the record, how.
+    """
+
+    job: Job
+    start: Start
+    record: JobRecord | None = None
+    notes: tuple[str, ...] = ()
+    changes: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def is_same_job(self) -> bool:
+        """Whether it has the settings of the recorded run, as far as its results depend on them."""
+        if (
+            self.record
+            and self.record.script
+            and [*self.record.script[1:]] != [*map(without_credentials, sys.argv[1:])]
+        ):
+            return False
+        return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)
+
+
+def load_continued(
+    path: str | Path | None,
+    overrides: Sequence[str],
+    num_ranks: int | None = None,
+    *,
+    by_mpi: bool = False,
+    orders: Orders | None = None,
+    asks_backup: bool = True,
+) -> LoadedJob:
+    """`load_command` for a job file and the settings of a command line."""
+    command = Command(None if path is None else Path(path), overrides, orders=orders)
+    return load_command(command, num_ranks, by_mpi=by_mpi, asks_backup=asks_backup)
+
+
+def load_command(
+    command: Command, num_ranks: int | None = None, *, by_mpi: bool = False, asks_backup: bool = True
+) -> LoadedJob:
+    """Raises InputError, and CheckpointError if a store of backups does not answer.
+
+    `num_ranks`: how many a launcher has started, if there is one and it says so; `by_mpi`: whether it is one of MPI.
+    """
+    given = command.source()
+    search = RunSearch(StartRequest.of(command, given), asks_backup=asks_backup)
+    start = search.start()
+    record = _record(start)
+    without_file = bool(command.task) and _record_replaces_file(start, record)
+    source = given.with_overrides(_decided_settings(start, with_name=without_file), without_file=without_file)
+    if record and command.is_own_loop:
+        source = _inherit_in_script(source, record, start)
+    elif record:
+        source = _inherit_in_job(source, record, start, num_ranks, by_mpi=by_mpi)
+    for name, value in source.inherited.items():
+        assert record
+        check_has_credentials(record.path, name, value)
+    job = script_job(source) if command.is_own_loop else job_of(source)
+    if job.privacy.is_on:
+        start = replace(start, request=start.request.without_data())
+    changes = _changes(source, job, record) if record else {}
+    return LoadedJob(job, start, record, (*search.notes, *_notes(source, start, changes)), changes)
+
+
+def _record_replaces_file(start: Start, record: JobRecord | None) -> bool:
+    """A script reads its job file at each restart, and the user may have edited that for the next experiment."""
+    if record is None or not (start.request.is_restart and start.is_same_command):
+        return False
+    needs_file = any(has_hidden_credentials(str(value)) for value in record.settings.values())
+    return not (needs_file or record.settings.get("checkpoint.key_command") or record.settings.get("run.trust_dir"))
+
+
+def _decided_settings(start: Start, *, with_name: bool) -> list[str]:
+    asked = start.request.run
+    settings = {}
+    if start.run and asked.dir:
+        settings["run.dir"] = asked.dir if Path(asked.dir) == start.run.path else str(start.run.path)
+    if start.source is None and (start.resumes or asked.resume != "no"):
+        settings["run.resume"] = "auto"
+    if with_name:
+        settings["run.name"] = asked.name
+    return [f"{name}={written(value)}" for name, value in settings.items()]
+
+
+def _record(start: Start) -> JobRecord | None:
+    """None if the run starts from the beginning, or from a checkpoint outside a run directory."""
+    if start.predecessor is None or not start.predecessor.record:
+        return None
+    earlier = RunDir(start.predecessor.path)
+    # Whether it is private may only be in the record: `RunDir.open` checks again.
+    public = start.request.run.model_copy(update={"private": False, "group": ""})
+    check_writers(public, earlier.path, [earlier.job, earlier.identity])
+    return with_present_paths(read_record(earlier.job, start.predecessor.record))
+
+
+def _inherit_in_job(
+    given: JobSource, record: JobRecord, start: Start, num_ranks: int | None, *, by_mpi: bool
+) -> JobSource:
+    if record.script:
+        raise SettingsError(f"{record.path.parent} is the run of a script: continue it by starting {record.script[0]}")
+    _check_same_kind(given, record)
+    run = start.request.run
+    without = {"run.name"} if not run.dir else set()  # the name says where the run is
+    local_ranks = record.settings.get("run.local_ranks", 0)
+    if by_mpi or num_ranks not in (None, local_ranks) or "run.local_ranks" in given.given:
+        without.add("run.local_ranks")
+        local_ranks = run.local_ranks
+    size = num_ranks or (None if by_mpi or not isinstance(local_ranks, int) else local_ranks or 1)
+    return inherit(given, record, num_ranks=size, without=without)
+
+
+def _inherit_in_script(given: JobSource, record: JobRecord, start: Start) -> JobSource:
+    settings = {name: value for name, value in record.settings.items() if is_of_scripts(name)}
+    assert start.predecessor
+    # The loop says how long a script's run is, so a limit for a trial does not outlast the trial.
+    if settings.get("training.max_steps") in (start.predecessor.ended_step, start.predecessor.newest_step):
+        del settings["training.max_steps"]
+    return inherit(given, replace(record, settings=settings, before_choice={}))
+
+
+def _check_same_kind(given: JobSource, record: JobRecord) -> None:
+    """Raise SettingsError if a task is to continue the run of another job, or the reverse."""
+    names = ("task.factory", "task.kind")
+    had_task = any(map(record.settings.get, names))
+    if any(given.value(name) if name in given.given else record.settings.get(name) for name in names):
+        is_other = not had_task or (
+            not given.given.isdisjoint(("model.kind", "model.factory")) and given.given.isdisjoint(names)
+        )
+    else:
+        is_other = had_task
+    if is_other:
+        was, now = ("a task", "a job without one") if had_task else ("a job without a task", "a task")
+        raise SettingsError(
+            f"{record.path.parent} is the run of {was}, which {now} cannot continue: use another run.dir without "
+            "run.resume, and training.initial_weights to start from its weights"
+        )
+
+
+def _changes(source: JobSource, job: Job, record: JobRecord) -> dict[str, str]:
+    is_open = job.parallel.strategy == "auto"
+    now = {f"{section}.{key}": value for section, table in job.model_dump().items() for key, value in table.items()}
+    given = source.given | source.overridden
+    return {
+        name: f"{name} was {written(value)} and is {written(now[name])}"
+        for name, value in record.settings.items()
+        if name != "model.revision"  # the record has the commit, which a resumed run keeps
+        if name not in OF_ONE_START and not (is_open and name.startswith("parallel."))
+        if now.get(name, value) != value and (name in given or name.startswith("parallel."))
+    }
+
+
+def _notes(source: JobSource, start: Start, changes: Mapping[str, str]) -> list[str]:
+    if start.predecessor is None:
+        return []
+    path, notes = RunDir(start.predecessor.path).job, []
+    if not start.predecessor.record:
+        notes.append(f"{path} is missing, so settings that are not given have their defaults")
+    if inherited := [f"{name}={written(value)}" for name, value in source.inherited.items()]:
+        notes.append(f"settings from {path}: {' '.join(inherited)}")
+    if changes:
+        notes.append(f"the run continues with other settings: {'; '.join(changes.values())}")
+    return [*map(without_credentials, notes)]

@@ -1,0 +1,1 @@
+"""Encryption and its keys, permissions of files, and signatures."""

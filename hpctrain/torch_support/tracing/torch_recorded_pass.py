@@ -1,0 +1,273 @@
+"""Records a pass of a torch module, layer by layer, to compare the results of one process and several ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from math import floor, log2, sqrt
+from typing import Any
+
+import torch
+from torch.autograd import forward_ad
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from hpctrain.arrays.library import library_of
+from hpctrain.errors import ModelError, is_out_of_memory
+from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+from hpctrain.torch_support.tracing.torch_snapshot import unchanged
+
+
+@dataclass
+class LayerCall:
+    """A call of a layer: its name, and its first input and output tensors."""
+
+    name: str
+    inputs: torch.Tensor | None
+    outputs: torch.Tensor | None = None
+
+
+@dataclass
+class RecordedPass:
+    """A forward and a backward pass.
+
+    Attributes:
+        calls: of layers, in the order in which they begin.
+        ended: their numbers, in the order in which they end.
+        outputs: of the module.
+        gradients: by the names of parameters.
+        input_gradients: of the tensors that were asked for; None if the outputs do not depend on one.
+        buffers: by name, after the pass.
+        drawing: names of layers that use random numbers themselves, such as dropout inside a function.
+        has_forward_mode: whether a layer is called under forward-mode differentiation, such as `torch.func.jvp`.
+        error: raised by a layer.
+    """
+
+    calls: list[LayerCall] = field(default_factory=list)
+    ended: list[int] = field(default_factory=list)
+    outputs: list[torch.Tensor] = field(default_factory=list)
+    gradients: dict[str, torch.Tensor] = field(default_factory=dict)
+    input_gradients: Sequence[torch.Tensor | None] = ()
+    buffers: dict[str, torch.Tensor] = field(default_factory=dict)
+    drawing: set[str] = field(default_factory=set)
+    has_forward_mode: bool = False
+    error: Exception | None = None
+
+
+Directions = Callable[[int, torch.Tensor], torch.Tensor]
+"""Returns the gradient of an output, given its number and the output: random, so that no result is 0 by chance."""
+
+Keep = Callable[[str, torch.Tensor], torch.Tensor]
+"""From the name of a parameter and its gradient to what is to be kept of it."""
+
+
+def record_pass(
+    model: torch.nn.Module,
+    forward: Callable[[], Any],
+    directions: Directions = lambda _, output: torch.randn_like(output, memory_format=torch.contiguous_format),
+    keep: Keep = lambda _, gradient: gradient,
+    leaves: Sequence[torch.Tensor] = (),
+) -> RecordedPass:
+    """Make a pass in training mode, always with the same random numbers. Changes nothing.
+
+    `forward` runs the model, and returns its outputs. `leaves`: inputs of it whose gradients are recorded too.
+    """
+    seen, handles = RecordedPass(), []  # the hooks of layers are removed by `unchanged`
+    running: list[int] = []
+    random = [torch.empty(0)]
+
+    def look_for_draws() -> None:
+        before, random[0] = random[0], torch.get_rng_state()
+        if running and not torch.equal(before, random[0]):
+            seen.drawing.add(seen.calls[running[-1]].name)
+
+    def begin(name: str, _: Any, args: Any, kwargs: Any) -> None:
+        look_for_draws()
+        seen.has_forward_mode |= forward_ad._current_level >= 0
+        running.append(len(seen.calls))
+        seen.calls.append(LayerCall(name, first_tensor((args, kwargs))))
+
+    def end(_: Any, __: Any, outputs: Any) -> None:
+        look_for_draws()
+        seen.ended.append(running.pop())
+        seen.calls[seen.ended[-1]].outputs = first_tensor(outputs)
+
+    device = next(model.parameters()).device
+    random_states = torch.random.fork_rng([device] if device.type == "cuda" else [])
+    try:
+        with unchanged(model), random_states, _StayWide():  # type: ignore[no-untyped-call]
+            for name, layer in model.named_modules():
+                layer.register_forward_pre_hook(partial(begin, name), with_kwargs=True)
+                layer.register_forward_hook(end)
+            torch.manual_seed(0)
+            model.train()
+            outputs = list(tensors_in(forward()))
+            seen.outputs = [its.detach() for its in outputs]
+            torch.manual_seed(0)
+            named = {name: its for name, its in model.named_parameters() if its.requires_grad}
+            losses = [(its * directions(at, its)).sum() for at, its in enumerate(outputs) if its.requires_grad]
+            kept: dict[str, torch.Tensor] = {}
+
+            def take(name: str, gradient: torch.Tensor) -> torch.Tensor:
+                """Keep a gradient, and replace it by one number: autograd would keep all gradients until the end."""
+                kept[name] = keep(name, gradient)
+                return gradient.new_zeros(()).expand_as(gradient)
+
+            for name, parameter in named.items():
+                handles.append(parameter.register_hook(partial(take, name)))  # type: ignore[no-untyped-call]
+            if losses:
+                found = torch.autograd.grad(losses, [*leaves, *named.values()], allow_unused=True)
+                seen.input_gradients = found[: len(leaves)]
+            seen.gradients = {name: kept[name] for name in named if name in kept}
+            seen.buffers = {name: buffer.detach().clone() for name, buffer in model.named_buffers()}
+    except ModelError:
+        raise
+    except Exception as error:  # layers may raise any error for unsupported shapes
+        if is_out_of_memory(error):
+            raise
+        seen.error = error
+    finally:
+        for handle in handles:
+            handle.remove()
+    return seen
+
+
+_WIDE = {
+    torch.float16: torch.float64,
+    torch.bfloat16: torch.float64,
+    torch.float32: torch.float64,
+    torch.complex32: torch.complex128,
+    torch.complex64: torch.complex128,
+}
+
+
+def widened(value: Any) -> Any:
+    """Tensors converted to 64 bits, also in tuples, lists and mappings."""
+    return each_tensor(value, lambda its: its.to(_WIDE.get(its.dtype, its.dtype)))
+
+
+@contextmanager
+def in_64_bits(model: torch.nn.Module) -> Iterator[None]:
+    """Inside this context, a model uses float64; otherwise rounding could hide errors."""
+    tensors = [its for its in (*model.parameters(), *model.buffers()) if its.dtype in _WIDE]
+    before, default = [its.data for its in tensors], torch.get_default_dtype()
+    torch.set_default_dtype(torch.float64)
+    for its in tensors:
+        its.data = _widened_stand_in(its.data) if is_stand_in(its) else widened(its.data)
+    try:
+        yield
+    finally:
+        torch.set_default_dtype(default)
+        for its, data in zip(tensors, before, strict=True):
+            its.data = data
+
+
+def is_stand_in(tensor: torch.Tensor) -> bool:
+    """Whether it is one of `torch_deferred_init.stand_in`, or a part of it: its elements share a few numbers."""
+    return library_of(tensor).is_overlapping(tensor)
+
+
+def _widened_stand_in(tensor: torch.Tensor) -> torch.Tensor:
+    """It still takes little memory."""
+    row = tensor.new_empty(0).set_(tensor.untyped_storage())
+    return torch.as_strided(widened(row), tensor.shape, tensor.stride(), tensor.storage_offset())
+
+
+class _StayWide(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Context in which functions that request fewer bits are ignored, and constants with fewer bits are accepted."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Marking this class for torch's compiler in the usual way would load the compiler, which takes seconds."""
+        return False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Called by torch instead of `func`."""
+        kwargs = {name: _WIDE.get(its, its) if name == "dtype" else its for name, its in (kwargs or {}).items()}
+        dtypes = {its.dtype for its in tensors_in((args, kwargs))}
+        if not dtypes.isdisjoint(_WIDE) and not dtypes.isdisjoint(_WIDE.values()) and not func._schema.is_mutable:
+            args, kwargs = widened(args), widened(kwargs)
+        return func(*args, **kwargs)
+
+
+@contextmanager
+def in_general_position(model: torch.nn.Module) -> Iterator[None]:
+    """Inside this context, parameters with equal values get random ones, and matrices keep the scale of their results.
+
+    Leave it with the whole module.
+    """
+    before: list[tuple[torch.nn.Parameter, torch.Tensor]] = []
+    enlarged: list[tuple[torch.nn.Parameter, float]] = []
+    random = torch.Generator().manual_seed(0)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            if not parameter.is_floating_point() or not parameter.numel() or is_stand_in(parameter):
+                continue
+            numbers = parameter.flatten()
+            if bool((numbers == numbers[0]).all()):
+                before.append((parameter, parameter.clone()))
+                parameter.add_(0.1 * torch.randn(parameter.shape, generator=random).to(parameter))
+            elif parameter.dim() > 1 and 0 < (size := typical(parameter) * parameter[0].numel() ** 0.5) < 1:
+                enlarged.append((parameter, 2.0 ** -floor(log2(size))))  # scaling by a power of 2 is exact
+                parameter.mul_(enlarged[-1][1])
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for parameter, value in before:
+                parameter.copy_(value)
+            for parameter, factor in enlarged:
+                parameter.div_(factor)
+
+
+_SUMS = 64
+"""Number of sums that replace a long dim."""
+
+_AT_ONCE = 256
+"""Number of elements of a long dim that are summed at a time: few, so that no copy of a whole weight is needed."""
+
+
+def condensed(tensor: torch.Tensor) -> torch.Tensor:
+    """A few sums with random signs instead of each long dim. They differ about as much as the tensors differ.
+
+    They are the count sketch of Charikar, Chen and Farach-Colton, "Finding frequent items in data streams", 2002.
+    """
+    for dim, length in enumerate(tensor.shape):
+        if length > _SUMS:
+            random = torch.Generator().manual_seed(length)
+            signs = (2 * torch.randint(2, (length,), generator=random) - 1).to(tensor)
+            sums = torch.randint(_SUMS, (length,), generator=random).to(tensor.device)
+            total = tensor.new_zeros([*tensor.shape[:dim], _SUMS, *tensor.shape[dim + 1 :]])
+            signs, rows = signs.view(-1, *[1] * (tensor.dim() - 1)), tensor.movedim(dim, 0)
+            for part in (slice(begin, begin + _AT_ONCE) for begin in range(0, length, _AT_ONCE)):
+                total.index_add_(dim, sums[part], (rows[part] * signs[part]).movedim(0, dim))
+            tensor = total / sqrt(length / _SUMS)
+    return tensor
+
+
+_ROUNDING = 1e-10
+"""Maximum relative difference between two passes in float64, through consecutive layers."""
+
+
+def is_same(own: torch.Tensor, expected: torch.Tensor, smallest: float = 0.0) -> bool:
+    """Whether two tensors agree up to rounding in float64, relative to a typical element, or to `smallest`."""
+    if own.shape != expected.shape or own.dtype != expected.dtype:
+        return False
+    if not expected.is_floating_point() and not expected.is_complex():
+        return torch.equal(own, expected)
+    if expected.is_complex():
+        own, expected = torch.view_as_real(own), torch.view_as_real(expected)
+    difference = own.nan_to_num() - expected.nan_to_num()
+    return typical(difference) <= _ROUNDING * max(typical(expected), smallest)
+
+
+def typical(tensor: torch.Tensor) -> float:
+    """The size of a typical element."""
+    return float(tensor.nan_to_num().double().square().mean()) ** 0.5 if tensor.numel() else 0.0
+
+
+def first_tensor(value: Any) -> torch.Tensor | None:
+    """The current value of the first of them."""
+    found = next(tensors_in(value), None)
+    return None if found is None else found.detach().clone()

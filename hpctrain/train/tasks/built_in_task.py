@@ -1,0 +1,246 @@
+"""`BuiltInTask`: a built-in loss on data from files, for a built-in model or that of `model.factory`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+
+from hpctrain.base.formatting import listed
+from hpctrain.base.url import is_url
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.collectives.group import Group
+from hpctrain.comm.rank_ranges import named
+from hpctrain.data.batch import Batch
+from hpctrain.data.dataset import Dataset
+from hpctrain.data.fingerprint import differences
+from hpctrain.data.loader import Loader
+from hpctrain.data.open import OpenedData
+from hpctrain.data.preparation_file import to_state
+from hpctrain.data.saved_preparation import SavedPreparation, misfit_error
+from hpctrain.data.sources.retries import Retries
+from hpctrain.errors import SettingsError
+from hpctrain.job.settings import Data, Job, Parallel
+from hpctrain.launch.stage.staged import StagedCopies
+from hpctrain.layout.mesh import Mesh
+from hpctrain.models.layers.blocks import LayerBlocks
+from hpctrain.optim.learning_rate import learning_rate
+from hpctrain.parallel.divisible import Blocks, Stage
+from hpctrain.parallel.parallelize import parallelize
+from hpctrain.parallel.plan import Plan
+from hpctrain.run.run import Run
+from hpctrain.run.saving.model_state import ModelState
+from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
+from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.forecast.memory_check import agreed_room, size_check
+from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
+from hpctrain.train.forecast.workload import Workload
+from hpctrain.train.job_data import JobData
+from hpctrain.train.job_task import TaskOnRank
+from hpctrain.train.weights_origin import preparation_of, read_origin
+
+if TYPE_CHECKING:  # most jobs do not need this import
+    from hpctrain.costs.mesh_step import MeshStep
+
+
+class BuiltInTask:
+    """Implements `JobTask`."""
+
+    def __init__(self, job: Job, run: Run, staged: StagedCopies) -> None:
+        self._run, self._staged = run, staged
+        expect_delay = run.session.world.watchdog.recorder.expect_delay
+        self._retries = Retries(
+            job.data.retries, job.data.timeout_seconds, lambda: bool(run.stop_request), expect_delay
+        )
+        read = partial(self._saved_preparation, job.training.new_weights)
+        self._saved = read_origin(run, job.training.initial_weights, read)
+
+    def _saved_preparation(self, new_weights: Sequence[str], checkpoint: Checkpoint) -> SavedPreparation | None:
+        arrays = preparation_of(checkpoint)
+        if arrays is None:
+            return None
+        is_resumed = self._run.checkpoint is not None
+        has_new_weights = bool(new_weights) and not is_resumed
+        return SavedPreparation(arrays, checkpoint.state.get("data", {}), is_resumed, has_new_weights)
+
+    def open_data(self, job: Job, mesh: Mesh) -> OpenedData:
+        """From the section `data`."""
+        source = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws, self._saved)
+        data = source.open(self._run.world, mesh, self._staged, self._retries)
+        if self._run.checkpoint and self._saved is None and job.data.changed == "accept":
+            _check_same_encoding(job.data, self._run.checkpoint, data)
+        _check_balance(job.parallel, data.train)
+        return data
+
+    def workload(self, job: Job, data: OpenedData) -> AbstractContextManager[Workload]:
+        """See `JobTask`."""
+        return nullcontext(BuiltInWorkload(job, data, self._run.world))
+
+    @contextmanager
+    def trial(self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep) -> Iterator[tuple[TaskOnRank, Batch]]:
+        """See `JobTask`."""
+        part = self.divide(job, data, mesh, expected, is_trial=True)
+        own, global_size = part.train_loader.full_batch()
+        batch = self._run.session.world.ranks.each(lambda: first_samples(cast(OpenedData, part.data), own))
+        yield part, replace(batch, global_size=global_size)
+        part.synchronizer.close()
+
+    def divide(
+        self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None, *, is_trial: bool = False
+    ) -> TaskOnRank:
+        """The model, its parallel form, its engine, and the loaders."""
+        run, group, ranks = self._run, self._run.world, self._run.session.world.ranks
+
+        # This rank's part of the model, and its optimizer.
+        builder = engine_builder(job, data, group)
+        fits = size_check(job, data.train, mesh, agreed_room(job.parallel, group))
+        model = ranks.each(lambda: create_model(job, data, fits, sharded=job.parallel.shard == "parameters"))
+        run.flops.per_sample = model.flops_per_sample if isinstance(model, LayerBlocks) else None
+        workload = BuiltInWorkload(job, data, group)
+        cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
+        accumulate = num_accumulated(job.training, group.size, len(data.train))
+        stage, synchronizer = parallelize(
+            model,
+            group,
+            job.parallel,
+            job.training.model_copy(update={"accumulate": accumulate}),
+            job.comm,
+            seed=job.run.seed,
+            choose_cut=cut.choose,
+            optimizer_of=lambda stage: builder.optimizer_of(self._with_memory_format(stage, job, data, mesh)),
+            read_gradients=False,
+            warn=(lambda text: None) if is_trial else run.note,
+        )
+        plan = synchronizer.plan
+        check_lr_factors(job.optimizer.lr_factors, stage.model, ranks)
+
+        # The engine, which computes its passes and the loss.
+        if job.training.compile:
+            from hpctrain.train.engines.torch_compile import compile_in_place
+
+            ranks.each(lambda: compile_in_place([*stage.chunks.values()]))
+        engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
+        ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
+
+        # The loaders of this rank's samples.
+        data, is_remote = data.part(stage.domain), is_url(job.data.path) or is_url(job.data.test_path)
+        batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
+        loader = partial(
+            Loader,
+            batch_size=batch_size,
+            seed=job.run.seed,
+            shuffle=job.data.shuffle,
+            order=job.data.order,
+            prefetch=job.data.prefetch,
+            num_parts=job.training.micro_batches if job.training.reproducible else 0,
+            defer_errors=is_remote,
+        )
+        model_state = ModelState(synchronizer)
+        return TaskOnRank(
+            synchronizer=synchronizer,
+            engine=engine,
+            data=data,
+            train_loader=_train_loader(loader, data.train, plan),
+            test_loader=partial(_test_loader, loader, data.test, plan),
+            learning_rate=partial(learning_rate, job.schedule, job.optimizer.lr, num_replicas=plan.num_replicas),
+            model_name=job.model.factory or job.model.kind,
+            numbers=f"{job.training.dtype}, {job.model.engine}",
+            model_state=model_state,
+            state={
+                **model_state.layout(),
+                **(cut.chunks.state() if cut.chunks else {}),
+                "preparation": to_state(data.preparation),
+            },
+            expected=cut.forecast,
+            notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [],
+            retries=self._retries if is_remote else None,
+        )
+
+    def _with_memory_format(self, stage: Stage, job: Job, data: OpenedData, mesh: Mesh) -> Stage:
+        if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:
+            import torch
+
+            from hpctrain.train.engines.torch_channels_last import TRIAL_SAMPLES, choose_memory_format
+
+            shape, generator = (TRIAL_SAMPLES, *data.train.sample_shape), torch.Generator().manual_seed(0)
+            choose_memory_format(
+                stage.model, lambda: torch.rand(shape, generator=generator), job.training, job.parallel, mesh
+            )
+        return stage
+
+
+@dataclass
+class _TimedCut:
+    """Times the blocks of a model, if the cut of a pipeline or the forecast of a step needs it.
+
+    Attributes:
+        before: see `cut_model`.
+        forecast: of a step; `choose` makes it, unless the choice of the strategy has.
+        chunks: the result of `choose`.
+    """
+
+    job: Job
+    workload: Workload
+    model: Blocks
+    before: Mapping[str, Any]
+    forecast: MeshStep | None
+    chunks: ModelInChunks | None = None
+
+    def choose(self, num_chunks: int) -> Sequence[range] | None:
+        """The `choose_cut` of `parallelize`. All ranks."""
+        job, model = self.job, self.model
+        cut = self.chunks = cut_model(job.training, job.parallel, model, self.workload.group, self.before, self._time)
+        timings = cut.timings if cut else None
+        if not self.forecast and (timings or job.run.forecast):
+            from hpctrain.train.forecast.step_forecast import forecast_run
+
+            timings = timings or self._time()
+            self.forecast = forecast_run(job, self.workload, model, timings, cut.chunks if cut else ())
+        return cut.chunks if cut else None
+
+    def _time(self) -> ModelTimings:
+        from hpctrain.train.forecast.step_forecast import time_model
+
+        return time_model(self.job, self.workload, self.model)
+
+
+def _check_same_encoding(settings: Data, checkpoint: Checkpoint, data: OpenedData) -> None:
+    """Raise DataError if the data may be encoded otherwise than for a checkpoint whose preparation is lost."""
+    compared = ["columns", "classes"]
+    if settings.categories:  # they only show in the values
+        compared += ["mean and deviation", "samples"]
+    if changed := differences(checkpoint.state.get("data", {}), {name: data.fingerprint[name] for name in compared}):
+        raise misfit_error(f"{listed(changed)} differ, and the preparation.npz of {checkpoint.path} is lost")
+
+
+def _check_balance(settings: Parallel, samples: Dataset) -> None:
+    if settings.balance == "measured" and samples.held is not None:
+        raise SettingsError(
+            "parallel.balance=measured does not work here, because each rank must compute the samples that it "
+            "holds: use data.partition=batch, so that every rank can read every sample"
+        )
+
+
+def _train_loader(loader: Callable[..., Loader], samples: Dataset, plan: Plan) -> Loader:
+    """For the samples of this rank: none for a dedicated server."""
+    axis, num_readers = plan.axes["data"], plan.num_readers
+    if samples.held is not None and num_readers < axis.size:
+        raise SettingsError(
+            f"only {named(range(num_readers))} compute, but every rank would hold samples: use "
+            "data.partition=batch, with data whose samples can be read one by one"
+        )
+    if axis.rank < num_readers:
+        return loader(samples, rank=plan.part_of_batch(axis)[0], size=plan.num_replicas)
+    return loader(replace(samples, held=np.empty(0, np.int64)), rank=0, size=1)
+
+
+def _test_loader(loader: Callable[..., Loader], samples: Dataset | None, plan: Plan, readers: Group) -> Loader | None:
+    """For a group other than the data axis, only if a rank can read the samples of others."""
+    if samples is None or (samples.held is not None and readers is not plan.axes["data"]):
+        return None
+    rank, size = plan.part_of_batch(readers)
+    return loader(samples, rank=rank, size=size)
