@@ -1,10 +1,10 @@
 """Makes tests/releases/COMMIT/ from git history: what a release offered, and what it stored.
 
-    python scripts/make_release_fixtures.py 3835b1a ef529ebf
+    python scripts/make_release_fixtures.py COMMIT
 
     surface.json     see tests/releases/public_surface.py
     tuning.json      a tuning file
-    project/         data; run-NAME/, stopped after 4 steps; study/, which lacks its run on two ranks
+    project/         data; run-NAME/ and loop/, stopped after 4 steps; study/, which lacks its run on two ranks
     continued/       the weights that the release itself reaches after 8 steps, and in that run of the study
 
 Needs the development environment, with its MPI. Paths and the host name are replaced, and logs are left out.
@@ -28,7 +28,7 @@ import pyarrow
 import pyarrow.parquet
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-FIRST = "3835b1a"
+FIRST, SECOND = "3835b1a", "ef529ebf"
 SMALL = "model.engine=numpy training.dtype=float64 training.batch_size=8 schedule.warmup_steps=2 optimizer.lr=0.05"
 MLP = f"{SMALL} model.kind=mlp model.hidden=[3]"
 HOUSES = "data.source=csv data.path=houses.csv"
@@ -48,6 +48,16 @@ OF_FIRST = {"sgd": f"{MLP} {HOUSES} optimizer.name=sgd optimizer.momentum=0.5 mo
 OF_LATER = {
     "autoencoder": f"{SMALL} {HOUSES} model.kind=autoencoder model.hidden=[2]",
     "pipeline": f"{MLP} {HOUSES} run.local_ranks=2 parallel.pipeline=2 parallel.cut=[2]",
+}
+TORCH = "training.dtype=float64 training.batch_size=8 optimizer.name=momentum optimizer.lr=0.05"
+TORCH_MLP = f"{TORCH} {HOUSES} model.kind=mlp model.hidden=[4]"
+SINCE_THIRD = {
+    "tensor": f"{TORCH_MLP} run.local_ranks=2 parallel.tensor=2",
+    "sharded": f"{TORCH_MLP} run.local_ranks=2 parallel.shard=parameters",
+    "best": f"{MLP} {HOUSES} checkpoint.keep_best=loss",
+    "private": f"{TORCH_MLP} privacy.noise=1 privacy.test_key=fixture data.normalize=none",
+    "factory": f"{TORCH} {HOUSES} model.factory=own_code:network",
+    "task": f"{TORCH} task.factory=own_code:Product",
 }
 STUDY_JOB = """\
 [data]
@@ -96,7 +106,8 @@ def make(commit: str, work: Path) -> None:
 
     def python(*arguments: str, ranks: int = 0) -> str:
         launcher = [str(Path(sys.executable).with_name("mpirun")), "-n", str(ranks)] if ranks else []
-        command, environment = [*launcher, sys.executable, *arguments], {**os.environ, "PYTHONPATH": str(code)}
+        command = [*launcher, sys.executable, *arguments]
+        environment = {**os.environ, "PYTHONPATH": f"{code}:{REPOSITORY}/tests/releases"}
         return subprocess.run(command, cwd=project, env=environment, check=True, stdout=subprocess.PIPE).stdout.decode()
 
     def keep_weights(run: Path, name: str) -> None:
@@ -110,14 +121,22 @@ def make(commit: str, work: Path) -> None:
     surface = python(str(REPOSITORY / "tests/releases/public_surface.py"), "record", str(code))
     (work / "out" / "surface.json").write_text(surface)
     write_data(project)
-    for name, settings in {**OF_ALL, **(OF_FIRST if commit == FIRST else OF_LATER)}.items():
+    jobs = OF_ALL | (OF_FIRST if commit == FIRST else OF_LATER)
+    if commit not in (FIRST, SECOND):
+        jobs = SINCE_THIRD | jobs
+        python("-c", "import own_code; own_code.loop(4, 'run.dir=loop')")
+        shutil.copytree(project / "loop", project / "copy")
+        python("-c", "import own_code; own_code.loop(8, 'run.dir=copy')")
+        keep_weights(project / "copy", "loop")
+    for name, settings in jobs.items():
         train = ["-m", "hpctrain.train", *settings.split(), *([] if commit == FIRST else ["run.curves=false"])]
         python(*train, f"run.dir=run-{name}", "training.max_steps=4")
         shutil.copytree(project / f"run-{name}", project / "copy")
         python(*train, "run.dir=copy", "run.resume=auto", "training.max_steps=8")
         keep_weights(project / "copy", name)
-        for left_out in ("environment.json", "run.json", "steps.npz"):
-            (project / f"run-{name}" / left_out).unlink()
+    for left_out in ("environment.json", "run.json", "steps.npz"):
+        for path in project.glob(f"*/{left_out}"):
+            path.unlink()
     study = ("--ranks", "1,2", "--mode", "strong", "--repeats", "1", "--steps", "8", "--out", "study")
     python("-m", "hpctrain.study", "job.toml", *study)
     keep_weights(project / "study/runs/strong-2-ranks-1", "study")
@@ -134,7 +153,7 @@ def make(commit: str, work: Path) -> None:
 
 
 def remove_traces(folder: Path, paths: dict[str, str]) -> None:
-    """Replace the paths, variables and name of this machine. Checkpoints have none."""
+    """Replace the paths, variables and name of this machine. Checkpoints stay, since they have checksums."""
     for path in folder.rglob("environment.json"):
         facts = json.loads(path.read_text())
         facts["variables"] = {}
@@ -142,6 +161,8 @@ def remove_traces(folder: Path, paths: dict[str, str]) -> None:
             node.update(name="node", boot="")
         path.write_text(json.dumps(facts, indent=1))
     for path in folder.rglob("*.json"):
+        if "checkpoints" in path.parts:
+            continue
         text = before = path.read_text()
         for here, there in paths.items():
             text = text.replace(here, there)

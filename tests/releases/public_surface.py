@@ -30,7 +30,9 @@ from hpctrain.launch.slurm.site import load_site
 COMMANDS = (
     *("bench collectives", "checkpoint", "checkpoint list", "checkpoint verify", "checkpoint show"),
     *("checkpoint export", "doctor", "flight", "local", "plan", "submit", "train", "watch"),
-    *("study", "study continue", "study forecast", "study grade", "study report"),
+    *("study", "study continue", "study forecast", "study grade", "study report", "study request"),
+    *("checkpoint prune", "checkpoint restore", "encrypt", "key", "key new", "key rotate", "new", "supervise"),
+    *("signature", "signature keygen", "signature sign", "signature verify"),
 )
 ALSO_DOCUMENTED = (  # named in the text of the docs, or results of public functions
     "hpctrain.study.grade:grade",
@@ -117,14 +119,18 @@ def parameters(value: Any) -> str | None:
 
 def accepts(now: str, then: str) -> bool:
     """Whether every call that fits the parameters `then` fits those `now`."""
-    new = [({*word.strip(".=").split("|")}, word) for word in now.split()]
+
+    def names_in(word: str) -> set[str]:
+        return {*word.strip(".=").split("|")}
+
+    new = [(names_in(word), word) for word in now.split()]
     for place, word in enumerate(then.split()):
-        found = next((number for number, (names, _) in enumerate(new) if word.strip(".=") in names), None)
+        found = next((number for number, (names, _) in enumerate(new) if names_in(word) <= names), None)
         if found is None or (word.endswith("=") and not new[found][1].endswith("=")):
             return False
         if word[0] not in ".*" and (found != place or new[found][1][0] == "."):
             return False
-    old = {word.strip(".=") for word in then.split()}
+    old = {name for word in then.split() for name in names_in(word)}
     return all(names & old or word.endswith("=") or word[0] == "*" for names, word in new)
 
 

@@ -19,6 +19,7 @@ from hpctrain.launch.world import join
 
 
 def main() -> None:
+    sys.path.append(str(Path(__file__).parents[2] / "releases"))  # for own_code.py
     world = join()
     from hpctrain.run.start.load import load_continued
     from hpctrain.train.run import run_job, run_of

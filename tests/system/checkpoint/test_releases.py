@@ -21,7 +21,7 @@ from hpctrain.collectives.all_reduce import ALGORITHMS
 from hpctrain.collectives.tuning import file as tuning_file
 
 RELEASES = Path(__file__).parents[2] / "releases"
-FIRST, SECOND = "3835b1a", "ef529ebf"
+FIRST, SECOND, THIRD = "3835b1a", "ef529ebf", "161c021c"
 RUNS = [(run.parents[1].name, run.name.removeprefix("run-")) for run in sorted(RELEASES.glob("*/project/run-*"))]
 
 
@@ -37,8 +37,8 @@ def assert_same_weights(run: Path, release: str, name: str) -> None:
         np.testing.assert_allclose(checkpoint.read(f"model/{weight}"), values, rtol=1e-9, atol=1e-12, err_msg=weight)
 
 
-def test_both_releases_have_runs() -> None:
-    assert {release for release, _ in RUNS} == {FIRST, SECOND}
+def test_all_releases_have_runs() -> None:
+    assert {release for release, _ in RUNS} == {FIRST, SECOND, THIRD}
 
 
 @pytest.mark.parametrize(("release", "name"), RUNS)
@@ -50,6 +50,14 @@ def test_a_run_continues_as_with_its_release(release: str, name: str, train_all:
     train_all([again, [*again, "training.max_steps=8"]], ranks=ranks)
     assert_same_weights(run, release, name)
     assert json.loads((run / "identity.json").read_text())["id"]
+
+
+def test_a_script_continues_as_with_its_release(launch: Callable, tmp_path: Path) -> None:
+    project = copied(THIRD, tmp_path)
+    script = "import own_code; own_code.loop(8, 'run.dir=loop')"
+    done = launch("python", "-c", script, cwd=project, env={"PYTHONPATH": str(RELEASES)})
+    assert "after step 4" in done.stdout
+    assert_same_weights(project / "loop", THIRD, "loop")
 
 
 @pytest.mark.parametrize(("release", "name"), [run for run in RUNS if run[1] in ("table", "netcdf", "parquet")])
@@ -94,7 +102,7 @@ def test_a_run_of_the_first_release_refuses_another_target(launch: Callable, tmp
     assert "target was price and is target" in done.stderr
 
 
-@pytest.mark.parametrize("release", [FIRST, pytest.param(SECOND, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("release", [FIRST, *(pytest.param(name, marks=pytest.mark.slow) for name in (SECOND, THIRD))])
 def test_a_study_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
     """Its folder, Python and mpirun were below /old."""
     study = copied(release, tmp_path) / "study"
@@ -107,7 +115,7 @@ def test_a_study_continues_as_with_its_release(release: str, launch: Callable, t
     assert (study / "report.html").exists()
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND])
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
 def test_a_tuning_file_is_read_whole(release: str, tmp_path: Path) -> None:
     path = RELEASES / release / "tuning.json"
     tuning_file.write(tmp_path / "again.json", tuning_file.read(path, ALGORITHMS))
