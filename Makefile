@@ -58,45 +58,80 @@ test: test-unit test-parallel test-emulated test-system  ## all tests that a cha
 SIDE_BY_SIDE = sh -c '$(1) & $(2); ended=$$?; wait $$! && exit $$ended'
 
 SLOWEST := --durations 25
-# What make test leaves to make test-all.
-FEWER_EXAMPLES := --hypothesis-profile few
-FEWER_CASES := --share-out -m "not gpu and not slow"
-FEWER_LAUNCHES := -m "not gpu and not slow"
-FEWER_ON_GPUS := gpu and not slow
-FEWER_MESHES := ::test_every_mesh_trains_as_one_process
-test-all: FEWER_MESHES :=
-test-all: FEWER_ON_GPUS := gpu
-test-all: FEWER_EXAMPLES :=
-test-all: FEWER_LAUNCHES :=
-test-all: FEWER_CASES :=
-test-all: test  ## make test with every case in every world, and more examples
+QUICK := -m "not gpu and not slow"
 
 # Empty if torch is built for GPUs: the emulator of CUDA cannot replace its device.
 EMULATOR = $(shell ls $(VENV)/lib/*/site-packages/torch/lib 2>&1 | grep -qE 'libtorch_(cuda|hip)' || echo tests/without_gpu/cuda_emulator)
 STAND_INS = OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests/without_gpu$(if $(EMULATOR),:$(CURDIR)/$(EMULATOR)/autoload)"
 
-UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST) $(FEWER_EXAMPLES) $(FEWER_LAUNCHES) tests/unit
+UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST)
 test-unit: emulator $(VENV)/cupy-wheel/.ready  ## no MPI: a process on each core; tests/gpu on stand-ins
-	$(IN_VENV) $(call SIDE_BY_SIDE,$(STAND_INS) python -m pytest -m "$(FEWER_ON_GPUS)" tests/gpu,$(UNIT))
+	$(IN_VENV) $(call SIDE_BY_SIDE,$(STAND_INS) python -m pytest -m "gpu and not slow" tests/gpu,$(UNIT) $(QUICK) --hypothesis-profile few tests/unit)
 
 WORLDS := --ranks 4 --all-worlds $(SLOWEST)
-PARALLEL := -m pytest tests/parallel $(WORLDS)
+WITH_MPI = $(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python -m pytest $(WORLDS) --with-mpi
+WITHOUT_MPI = $(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 -m pytest $(WORLDS)
 test-parallel: $(TEST_READY)  ## tests of communication in worlds of 4, 3, 2 and 1 ranks, with MPI and without
-	$(IN_VENV) OMP_NUM_THREADS=1 mpirun -n 4 python $(PARALLEL) --with-mpi $(FEWER_CASES)
-	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH=tests/without_mpi python -m hpctrain.local -n 4 $(PARALLEL) $(FEWER_CASES)
+	$(WITH_MPI) tests/parallel --share=quick
+	$(WITHOUT_MPI) tests/parallel --share=quick
 
-ON_GPUS = $(addprefix tests/parallel/,device habits/test_habits.py distribute/test_compositions.py$(FEWER_MESHES))
-EMULATED = mpirun -n 4 python -m pytest -p cuda_emulator $(ON_GPUS) $(WORLDS) --with-mpi $(FEWER_CASES)
+ON_GPUS = $(addprefix tests/parallel/,device habits/test_habits.py distribute/test_compositions.py)
+EMULATED = $(if $(EMULATOR),$(STAND_INS) $(WITH_MPI) -p cuda_emulator $(1),@echo "NOT RUN: $@ needs a CPU build of torch; see the top of the Makefile")
 test-emulated: emulator  ## the code for GPUs, on emulated ones; needs g++ and a CPU build of torch
-	$(if $(EMULATOR),$(IN_VENV) $(STAND_INS) $(EMULATED),@echo "NOT RUN: $@ needs a CPU build of torch; see the top of the Makefile")
+	$(call EMULATED,$(ON_GPUS)::test_every_mesh_trains_as_one_process --share=quick)
 
 # Ahead of the tests, in whose time limits it would otherwise be compiled.
 emulator: $(TEST_READY)
 	$(if $(EMULATOR),$(IN_VENV) python $(EMULATOR)/build.py)
 
 # Most of them wait much of the time, so three run at once.
+SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
-	$(IN_VENV) python -m pytest -n 3 --dist loadgroup $(SLOWEST) $(FEWER_LAUNCHES) tests/system
+	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
+
+PARTS := $(addprefix test-all-,unit histories worlds slow-cases habits emulated jobs resilience slurm system)
+.PHONY: $(PARTS)
+test-all: test $(PARTS)  ## make test and the following parts: some hours
+$(PARTS): emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
+
+# No permission fails for root. In a namespace it is an ordinary user who owns root's files.
+WITHOUT_ROOT = $(if $(filter 0,$(shell id -u)),unshare --map-user=1000 --map-group=1000)
+HISTORIES := tests/unit/start/test_start_histories.py
+test-all-unit:  ## without root: all unit tests with more examples, and launches that write and lose runs
+	$(IN_VENV) $(WITHOUT_ROOT) $(UNIT) -rfEs tests/unit --ignore $(HISTORIES)
+	$(IN_VENV) $(WITHOUT_ROOT) $(SYSTEM) $(QUICK) tests/system/checkpoint tests/system/resilience/test_failures.py
+
+test-all-histories:  ## 10,000 histories of an operator's commands
+	$(IN_VENV) $(UNIT) -m slow $(HISTORIES)
+
+test-all-worlds:  ## each parallel test in each size of world, and each pair of its parameters
+	$(WITH_MPI) tests/parallel --share=further -m "not slow" --ignore tests/parallel/habits
+	$(WITHOUT_MPI) tests/parallel --share=further -m "not slow" --ignore tests/parallel/habits
+
+test-all-slow-cases:  ## the slow parallel tests: pretrained models, privacy, saves, compiling
+	$(WITH_MPI) tests/parallel --share=further -m slow --ignore tests/parallel/habits
+
+test-all-habits:  ## each habit on each mesh
+	$(WITH_MPI) tests/parallel/habits --share=further -m slow
+
+test-all-emulated:  ## the slow tests on emulated GPUs and the stand-in for CuPy
+	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
+	$(call EMULATED,$(ON_GPUS) --share=further -m slow)
+
+JOBS := tests/system/train/test_model_jobs.py tests/system/train/test_tuning_jobs.py
+test-all-jobs:  ## the packaged jobs reach their figures; downloads three models
+	$(IN_VENV) $(SYSTEM) -m slow $(JOBS)
+
+RESILIENCE := $(addprefix tests/system/,checkpoint data resilience security)
+test-all-resilience:  ## kills, stalls, outages and lost runs
+	$(IN_VENV) $(SYSTEM) -m slow $(RESILIENCE)
+
+SLURM := $(addprefix tests/system/,launch slurm)
+test-all-slurm:  ## launchers, several hosts and Slurm; needs root
+	$(IN_VENV) $(SYSTEM) -m slow $(SLURM)
+
+test-all-system:  ## all other slow launches: commands, examples, the manual, limits
+	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(SLURM))
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)

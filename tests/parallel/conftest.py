@@ -9,9 +9,8 @@ test out of worlds without MPI.
 With --all-worlds one launch also runs the tests of the smaller worlds: first those of N ranks, then those of the first
 N - 1, and so on. A rank that has no tests left sleeps until the others end.
 
-With --share-out, as `make test` has it, only tests of communication (`IN_EVERY_WORLD`) run in every world with MPI, and
-in the largest and the smallest without. Other cases run in one of several ranks with MPI. Of the cases of
-`@pytest.mark.many_cases` every eighth one runs, in any one world.
+--share=quick is the choice of cases and worlds of `make test`, and --share=further what `make test-all` adds: see
+support/worlds.py.
 
 Rank 0 shows pytest's output. What goes wrong on any rank ends all of them, with a message: the others would wait in
 their next collective for ever. A skipped test is a failure here, since nobody would miss it.
@@ -23,15 +22,16 @@ import faulthandler
 import os
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
-from zlib import crc32
+from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 from hypothesis import Phase, settings
 from pytest_mpi import MPIPlugin
+from support.worlds import LARGEST_WORLD, Case, Place, further_share, quick_share
 
 from hpctrain.launch.world import World, join
 
@@ -44,31 +44,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # for `benchmarks`; Opacus i
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
-class Place(NamedTuple):
-    """A kind of world that tests run in."""
-
-    has_mpi: bool
-    size: int
-
-
-class Needs(NamedTuple):
-    """The kinds of world that a test can run in. Looked up once an item: there are thousands."""
-
-    min_ranks: int
-    mpi: bool
-    whole_launch: bool
-    most_ranks: int | None
-
-    def fit(self, place: Place, launched: int) -> bool:
-        """Whether it can run in such a world, in a launch of so many ranks."""
-        fits_launch = not self.whole_launch or place.size == launched
-        fits_size = self.min_ranks <= place.size <= (self.most_ranks or place.size)
-        return fits_launch and fits_size and (place.has_mpi or not self.mpi)
-
-
 IS_EMULATED = "cuda_emulator" in sys.modules  # by `-p cuda_emulator`
-LARGEST_WORLD = 4  # of those that `make test` runs
-PLACES = [Place(has_mpi, size) for size in range(1, LARGEST_WORLD + 1) for has_mpi in (True, False)]
+SHARES = {"quick": quick_share, "further": further_share}
 IN_EVERY_WORLD = {
     f"test_{name}.py"
     for name in (
@@ -96,14 +73,14 @@ STDERR = pytest.StashKey[int]()  # the real standard error: during a test, pytes
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--ranks", type=int, help="world size that the launcher was asked for")
     parser.addoption("--all-worlds", action="store_true", help="run the tests of all smaller worlds too")
-    parser.addoption("--share-out", action="store_true", help="run this world's share of what has many cases")
+    parser.addoption("--share", choices=SHARES, help="run only this share of the cases in each world")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     # Ranks that draw different examples, or look again for a smaller one that fails, would call different collectives.
     alike = settings(deadline=None, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
-    settings.register_profile("parallel", alike, max_examples=10 if config.getoption("--share-out") else 25)
+    settings.register_profile("parallel", alike, max_examples=10 if config.getoption("--share") == "quick" else 25)
     settings.load_profile("parallel")
     config.addinivalue_line("markers", "needs_mpi: a parallel test of MPI itself; left out of local ranks")
     config.addinivalue_line("markers", "whole_launch: a parallel test that joins the others itself; see --all-worlds")
@@ -133,6 +110,14 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if not (config.getoption("--with-mpi") and _everybody(config).comm.native is not None):
         (plugin,) = (plugin for plugin in config.pluginmanager.get_plugins() if isinstance(plugin, MPIPlugin))
         config.pluginmanager.unregister(plugin)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Without MPI the quick share has nothing of most files, and importing them takes longer than its tests."""
+    is_short = config.getoption("--share") == "quick" and _everybody(config).comm.native is None
+    if is_short and collection_path.is_file() and collection_path.name not in IN_EVERY_WORLD:
+        return True
+    return None
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -182,21 +167,27 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what needs more ranks, or MPI, and worlds that this rank is not in; the largest world comes first."""
+@pytest.hookimpl(wrapper=True)  # before pytest sorts them all by their fixtures
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    """Leave out what does not fit its world, or is not in its share. The largest world comes first."""
     everybody = _everybody(config)
-    first_cases = {_function(item): _case(item) for item in sorted(items, key=_case, reverse=True)}
-    kept, left_out = [], []
+    by_test = defaultdict(list)
     for item in items:
-        here = Place(everybody.comm.native is not None, _size(item))
-        needs = _needs(item)
-        is_first = _case(item) == first_cases[_function(item)]  # no test is without any
-        is_shared_out = config.getoption("--share-out") and _is_of_another(item, needs, here, is_first)
-        is_here = everybody.rank < here.size and needs.fit(here, everybody.size) and not is_shared_out
-        lacks_emulator = item.get_closest_marker("emulated") and not IS_EMULATED
-        (kept if is_here and not lacks_emulator else left_out).append(item)
-    items[:] = sorted(kept, key=_size, reverse=True)
+        by_test[item.nodeid.partition("[")[0]].append(item)
+    share = SHARES.get(config.getoption("--share"))
+    kept, left_out = [], []
+    for test in by_test.values():
+        cases = {_name(item): _case(item, everybody.size) for item in test if _size(item) == everybody.size}
+        runs = {(case, place) for case in cases.values() for place in case.places}
+        if share:
+            runs = share([case for case in cases.values() if case.places], test[0].path.name in IN_EVERY_WORLD)
+        for item in test:
+            here = Place(everybody.comm.native is not None, _size(item))
+            (kept if (cases[_name(item)], here) in runs else left_out).append(item)
+    items[:] = kept
     config.hook.pytest_deselected(items=left_out)
+    yield
+    items.sort(key=_size, reverse=True)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -291,35 +282,26 @@ def _size(item: pytest.Item) -> int:
     return int(item.callspec.params["world"])
 
 
-def _needs(item: pytest.Item) -> Needs:
-    most_ranks = item.get_closest_marker("most_ranks")
-    return Needs(
-        _min_ranks(item),
-        item.get_closest_marker("needs_mpi") is not None,
-        item.get_closest_marker("whole_launch") is not None,
-        most_ranks.args[0] if most_ranks else None,
-    )
+def _case(item: pytest.Item, launched: int) -> Case:
+    marks = {mark.name: mark for mark in item.iter_markers()}
+    fewest = max(_min_ranks(item), launched if "whole_launch" in marks else 1)
+    most = min(launched, *marks["most_ranks"].args) if "most_ranks" in marks else launched
+    launchers = [True] if "needs_mpi" in marks or IS_EMULATED else [True, False]
+    places = [Place(has_mpi, size) for size in range(fewest, most + 1) for has_mpi in launchers]
+    if "emulated" in marks and not IS_EMULATED:
+        places = []
+    values = [_key(value) for name, value in item.callspec.params.items() if name != "world"]
+    return Case(_name(item), tuple(values), tuple(places), "slow" in marks, "many_cases" in marks)
 
 
-def _case(item: pytest.Item) -> str:
+def _key(value: object) -> object:
+    """Tells the values of a parameter apart, also those that cannot be hashed."""
+    return value if isinstance(value, str | int | float) else id(value)
+
+
+def _name(item: pytest.Item) -> str:
     """The name of a test with its parameters: the same in all worlds, and in whichever subject folder it lies."""
     return re.sub(r"(?<=^tests/parallel/)\w+/", "", item.nodeid).replace(_name_of(_size(item)), "")
-
-
-def _function(item: pytest.Item) -> str:
-    return item.nodeid.partition("[")[0]
-
-
-def _is_of_another(item: pytest.Item, needs: Needs, here: Place, is_first: bool) -> bool:
-    """Whether a case is shared out to other worlds: by its name, so that each world gets some of every kind."""
-    fitting = [place for place in PLACES if needs.fit(place, _everybody(item.config).size)]
-    several = [place for place in fitting if place.has_mpi and place.size > 1] or fitting
-    number = crc32(_case(item).encode())
-    if item.get_closest_marker("many_cases"):
-        return here != fitting[number % len(fitting)] or not (is_first or number // 64 % 8 == 0)
-    if item.path.name in IN_EVERY_WORLD:
-        return not here.has_mpi and 1 < here.size < LARGEST_WORLD
-    return here != several[number // 8 % len(several)]
 
 
 def _min_ranks(item: pytest.Item) -> int:

@@ -23,6 +23,7 @@ def run_parallel(launch: Callable, repository: Path, tmp_path: Path) -> Callable
     return run
 
 
+@pytest.mark.slow
 def test_a_parallel_test_that_passes_is_shown_once(run_parallel: Callable) -> None:
     done = run_parallel("def test_it(group):\n    group.barrier()")
     assert done.returncode == 0
@@ -45,6 +46,7 @@ def test_one_launch_has_all_smaller_worlds(run_parallel: Callable) -> None:
     assert "2 passed" in done.stdout
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize("options", [["--with-mpi"], []])
 def test_the_marker_of_pytest_mpi_selects_worlds(run_parallel, options):
     marked = "@pytest.mark.mpi(min_size={0})\ndef test_{0}(group):\n    assert group.size >= {0}\n"
@@ -54,6 +56,7 @@ def test_the_marker_of_pytest_mpi_selects_worlds(run_parallel, options):
     assert ("MPI Information" in done.stdout) == bool(options)
 
 
+@pytest.mark.slow
 def test_a_failure_in_a_smaller_world_ends_all_ranks(run_parallel: Callable) -> None:
     done = run_parallel("def test_it(group):\n    assert group.size != 1, 'it is alone'", "--all-worlds")
     assert done.returncode != 0
@@ -71,6 +74,7 @@ def test_a_launch_of_other_sizes_works_too(launch: Callable, ranks: int) -> None
     assert len(re.findall(r"\d+ passed", done.stdout)) == 1
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize(
     ("source", "complaint"),
     [

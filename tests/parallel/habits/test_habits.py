@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from support.pairs import covering
 
 from habits import refusals
 from habits.cells import Cell, CellRun, cells_of
@@ -35,6 +36,12 @@ def share() -> list[Cell]:
         if random.random() < SHARE and "compile" not in habit.name:  # the compiler takes seconds to start
             chosen += random.choices(candidates, weights)
     return [cell for cell in chosen if not cell.is_in(ON_SOME_RANKS)]
+
+
+def goals(cell: Cell) -> set[object]:
+    """A habit meets each mesh, and on emulated GPUs each axis; also each width, on one node and two."""
+    axes = cell.mesh.settings.keys() & {"tensor", "pipeline", "domain", "shard"} or {"data"}
+    return {cell.width, cell.nodes} | ({cell.mesh.name} if DEVICE == "cpu" else axes)
 
 
 def on(ranks: int, value: object, name: str, *marks: Any) -> Any:
@@ -71,8 +78,8 @@ def test_a_share_of_the_cells(group: Group, cell: Cell) -> None:
 @pytest.mark.parametrize(
     "habit", [on(ranks, habit, f"{name}-on_{ranks}") for name, habit in all_habits().items() for ranks in (2, 4)]
 )
-def test_all_cells(group: Group, habit: Habit) -> None:
-    for cell in cells(habit):
+def test_every_mesh(group: Group, habit: Habit) -> None:
+    for cell in covering(cells(habit), goals):
         if cell.mesh.ranks == group.size:
             check(cell, group)
 

@@ -125,7 +125,6 @@ def test_a_continued_script_equals_plain_dp_sgd(group, folder, backward, batch_s
     assert (summary["final"], summary["privacy"]["steps"]) == ({}, 24 // batch_size)
 
 
-@pytest.mark.slow
 def test_the_noise_is_added_once_and_does_not_follow_from_the_seed(group, folder):
     found = []
     for name in "ab":

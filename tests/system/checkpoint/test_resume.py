@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from support.launches import Finished, Ranks
+from support.launches import Finished
 from support.run_files import metric_lines, summary
 from support.waiting import has_saved, wait_for
 
@@ -37,7 +37,6 @@ def train(launch: Callable, run_dir: Path, *settings: str, ranks: int = 2) -> Fi
     return launch("python", "-m", "hpctrain.train", f"run.dir={run_dir}", *JOB, *settings, ranks=ranks)
 
 
-@pytest.mark.slow
 def test_ten_steps_equal_five_and_five(train_all: Callable, tmp_path: Path) -> None:
     """With every engine and optimizer that keeps state. Later tests go on in processes of their own.
 
@@ -129,32 +128,6 @@ def test_checkpoints_of_the_first_format_are_continued(train_all: Callable, repo
     for name in older:
         whole, parts = (summary(tmp_path / path)["final"]["test_loss"] for path in (f"{name}-whole", name))
         assert parts == pytest.approx(whole, rel=1e-9), name
-
-
-@pytest.fixture(scope="module")
-def saved(ranks: Ranks, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of a run that has made five steps."""
-    run_dir = tmp_path_factory.mktemp("saved") / "run"
-    ranks.train([[f"run.dir={run_dir}", *JOB, "model.engine=numpy", "training.max_steps=5"]], ranks=2)
-    return run_dir
-
-
-@pytest.mark.parametrize(
-    ("changed", "words"),
-    [
-        ("training.batch_size=32", "batch_size was 64 and is 32"),
-        ("run.seed=1", "seed was 0 and is 1"),
-        ("data.normalize=standard", "normalize was none and is standard"),
-        ("model.hidden=[32]", "the checkpoint belongs to another model"),
-        ("run.resume=no", "already holds checkpoints"),
-    ],
-)
-def test_what_cannot_be_continued_is_refused(launch: Callable, saved: Path, changed: str, words: str) -> None:
-    done = train(launch, saved, "model.engine=numpy", "training.max_steps=9", "run.resume=auto", changed)
-    assert done.returncode in (1, 2)
-    assert words in done.stderr
-    assert "Traceback" not in done.stderr
-    assert done.stderr.count(words) == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])

@@ -85,6 +85,7 @@ def test_columns_file_plot_and_a_job_that_goes_by_it(launch: Launch, python: dic
     assert sorted(told.stdout.splitlines()) == [" ".join([rank, *choice]) for rank in "01"]
 
 
+@pytest.mark.slow
 def test_a_second_run_keeps_what_the_first_has_written(launch: Launch, python: dict[str, str], tmp_path: Path) -> None:
     out = tmp_path / "tuning.json"
     for ranks in (2, 3, 2):
@@ -114,6 +115,7 @@ def test_alone_and_without_mpi(launch: Launch, python: dict[str, str]) -> None:
     assert "native" not in local.stdout
 
 
+@pytest.mark.slow
 def test_under_mpich(launch: Launch, python: dict[str, str], mpich_venv: Path, tmp_path: Path, tuning: Path) -> None:
     command = (str(mpich_venv / "bin" / "python"), *BENCH[1:], *QUICK, "--sizes", "4")
     done = launch(*command, "--out", str(tmp_path / "t.json"), ranks=2, env=python, venv=mpich_venv)
@@ -131,6 +133,7 @@ def test_a_grade(launch: Launch, python: dict[str, str], tuning: Path) -> None:
     assert "# 2 sizes: " in done.stdout
 
 
+@pytest.mark.slow
 def test_a_job_and_a_script_go_by_a_file(launch: Launch, python: dict[str, str], tuning: Path, tmp_path: Path) -> None:
     script = CHOICE.replace("init()", f"init(tuning={str(tuning)!r})")
     done = launch(sys.executable, "-c", script, ranks=2, env=python)
@@ -150,6 +153,7 @@ def test_a_job_and_a_script_go_by_a_file(launch: Launch, python: dict[str, str],
     assert launch(*train, ranks=2, env=python).returncode == 0
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize("way", ["setting", "argument", "variable", "grade"])
 def test_a_file_that_cannot_be_used_ends_all_ranks_with_one_message(
     launch: Launch, python: dict[str, str], tmp_path: Path, way: str

@@ -33,6 +33,7 @@ def doctor(launch: Launch, env: dict[str, str], code: int = 0, before: str = "")
     return " ".join(done.stdout.split())
 
 
+@pytest.mark.slow
 def test_the_doctor_tries_each_path(launch: Launch, emulated: dict[str, str]) -> None:
     text = doctor(launch, emulated)
     assert "ok torch rank 1 node 0, cuda:1, " in text

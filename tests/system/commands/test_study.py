@@ -30,6 +30,7 @@ def results(out: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
+@pytest.mark.slow
 def test_a_study_runs_and_is_graded(launch: Callable[..., Finished], tmp_path: Path) -> None:
     out = tmp_path / "study"
     done = launch(*STUDY, *TRAINING, "--ranks", "1,2,3", "--out", str(out), timeout=120)

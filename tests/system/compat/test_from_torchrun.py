@@ -43,6 +43,7 @@ def test_the_loop_under_torchrun(launch: Callable, repository: Path, theirs: Pat
     assert max(losses) - min(losses) < 1e-5 * losses[0]
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize(
     ("ends", "told"),
     [
@@ -69,6 +70,7 @@ dist.barrier()
     assert re.search(told, done.stderr, re.DOTALL)
 
 
+@pytest.mark.slow
 def test_groups_of_gloo_beside_the_backend_mpi(launch: Callable, repository: Path, tmp_path: Path) -> None:
     """PyTorch-Ignite, Lightning and torch's DataLoader create them."""
     script = tmp_path / "both.py"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from support.growth.counts import MEASURES, ROLES, WORLDS, count, excesses
 
 
+@pytest.mark.slow
 def test_only_a_planted_fault_grows_too_fast(tmp_path: Path) -> None:
     """In its steps every rank gathers from all, sends to all, and looks for a file of each."""
     counts = count(tmp_path, [*WORLDS, "planted:64", "planted:1024"])

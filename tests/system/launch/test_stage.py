@@ -58,6 +58,7 @@ def venv(tmp_path: Path) -> Path:
     return venv
 
 
+@pytest.mark.slow
 def test_ranks_import_and_read_from_their_node(
     launch: Callable[..., Finished], venv: Path, repository: Path, tmp_path: Path
 ) -> None:

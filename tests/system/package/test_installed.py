@@ -133,6 +133,7 @@ def test_the_main_job_and_every_command(shell, installed, houses, tmp_path):
     folder, engine = installed
     assert Path(shell("python -c 'import hpctrain; print(hpctrain.__file__)'").strip()).is_relative_to(folder)
 
+    shell(f"hpctrain train model.engine={engine} training.max_steps=1 run.dir=first")  # compiles the modules once
     shell(f"mpirun -n 8 python -m hpctrain.train model.engine={engine}")
     run = tmp_path / "runs" / "digits_cnn" / "latest"
     assert (summary(run)["status"], summary(run)["world_size"]) == ("completed", 8)
@@ -201,6 +202,7 @@ def test_a_starting_point_of_the_wheel_runs_as_it_says(wheel, launch, tmp_path, 
     assert "completed: 80 of 80 steps" in launch("sh", "-c", command, **how).stdout
 
 
+@pytest.mark.slow
 def test_a_table_is_learned_alike_under_mpirun_and_slurm(shell, houses, start_cluster, tmp_path):
     job = "houses.toml training.epochs=20 run.curves=false"
     shell(f"mpirun -n 2 python -m hpctrain.train {job} run.dir=here")

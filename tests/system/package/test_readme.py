@@ -75,7 +75,24 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
 
 
-@pytest.mark.slow
+def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Path) -> None:
+    """README's commands, with a tiny model in place of the download."""
+    from support.tiny_pretrained import save_model, texts, write_jsonl
+    from transformers import AutoModelForCausalLM
+
+    save_model(tmp_path / "tiny", "gpt2")
+    write_jsonl(tmp_path / "texts.jsonl", [{"text": text} for text in texts(40)])
+    block = (ROOT / "README.md").read_text().partition("pip install '.[pretrained]'\n")[2].partition("```")[0]
+    new, train, export = block.splitlines()
+    small = "model.pretrained=tiny 'model.lora={r=2}' data.max_tokens=16 data.cache_dir=. training.max_steps=8"
+    for command in new, f"{train} {small} data.test_fraction=0.2 run.curves=false", export:
+        assert launch("sh", "-c", command, cwd=tmp_path, timeout=SECONDS).returncode == 0
+    before, after = (AutoModelForCausalLM.from_pretrained(tmp_path / name).state_dict() for name in ("tiny", "tuned"))
+    changed = {name for name in before if not before[name].equal(after[name])}
+    assert "transformer.h.0.attn.c_attn.weight" in changed
+    assert "transformer.wte.weight" not in changed
+
+
 def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path) -> None:
     page = TUTORIAL.read_text()
     (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)

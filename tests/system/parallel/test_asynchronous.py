@@ -44,6 +44,7 @@ def wait_for_step(running: Launched, run_dir: Path, step: int) -> None:
     running.wait_until(lambda: logged_steps(run_dir) >= step, f"step {step}", HANG_SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [(*SERVERS, "parallel.consistency=asynchronous"), ("parallel.strategy=hogwild",)],

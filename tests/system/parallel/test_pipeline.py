@@ -20,6 +20,7 @@ SHORT = "training.max_steps=2 model.engine=numpy run.curves=false"
 SHORT_GPT = f"{SHORT} model.width=32 data.test_fraction=0.001"
 
 
+@pytest.mark.slow
 def test_a_run_in_stages_shows_its_mesh_and_how_long_they_wait(launch: Callable, tmp_path: Path) -> None:
     run = launch("python", "-m", "hpctrain.train", *JOB, "run.trace=true", f"run.dir={tmp_path}", ranks=4)
     assert run.returncode == 0

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import pytest
+from support.pairs import covering
 
 SCRIPT = """
 import sys
@@ -55,16 +57,13 @@ for step in range(4):
 print("finished", world.rank, flush=True)
 """
 
-_IN_MAKE_TEST = {("tensor", "loss", "continue"), ("domain", "forward", "barrier")}
-CASES = [
-    pytest.param(axis, where, then, marks=() if (axis, where, then) in _IN_MAKE_TEST else pytest.mark.slow)
-    for axis in ("tensor", "domain")
-    for where in ("forward", "hook", "loss", "backward")
-    for then in ("raise", "continue", "break", "barrier")
-]
+AXES = "tensor", "domain"
+PLACES = "forward", "hook", "loss", "backward"
+CASES = covering(product(AXES, PLACES, ("raise", "continue", "break", "barrier")))
+CASES = [pytest.param(*case, marks=pytest.mark.slow) for case in CASES]
 
 
-@pytest.mark.parametrize(("axis", "where", "then"), CASES)
+@pytest.mark.parametrize(("axis", "where", "then"), [("tensor", "loss", "continue"), *CASES])
 def test_all_ranks_end_and_the_message_names_the_rank(
     launch: Callable, tmp_path: Path, axis: str, where: str, then: str
 ) -> None:

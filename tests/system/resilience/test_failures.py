@@ -55,6 +55,7 @@ def failing(launch: Callable, tmp_path: Path) -> Callable[..., Finished]:
     return failing
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize(("rank", "more"), [(0, ()), (2, STAGES)], ids=["replicas", "stages"])
 def test_an_exception_on_one_rank_ends_all(failing: Callable, tmp_path: Path, rank: int, more: tuple[str, ...]) -> None:
     """In stages, in the third micro-batch of the first step."""
@@ -103,6 +104,7 @@ def test_bad_samples_are_named(launch: Callable, tmp_path: Path) -> None:
     assert "RuntimeWarning" not in done.stderr  # of NumPy, by each rank
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize("more", [(), STAGES], ids=["replicas", "stages"])
 def test_a_killed_rank_ends_the_others(start: Callable, tmp_path: Path, more: tuple[str, ...]) -> None:
     running = start("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *JOB, *more, ranks=3)

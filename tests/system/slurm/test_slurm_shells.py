@@ -91,6 +91,7 @@ def test_a_study_runs_in_a_shell(launch: Callable, cluster: dict[str, str], tmp_
     assert {json.loads(file.read_text())["world_size"] for file in tmp_path.rglob("summary.json")} == {1, 2}
 
 
+@pytest.mark.slow
 def test_one_task_trains_without_mpi(launch: Callable, cluster: dict[str, str], tmp_path: Path) -> None:
     train = ("python", "-m", "hpctrain.train", *JOB.split(), f"run.dir={tmp_path}")
     no_mpi = {"MPI4PY_LIBMPI": "/nowhere"}

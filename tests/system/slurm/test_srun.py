@@ -54,6 +54,7 @@ def assert_trained_as_alone(run_dir: Path, ranks: int, final_alone: dict[str, fl
     assert told["final"] == pytest.approx(final_alone, rel=1e-10)
 
 
+@pytest.mark.slow
 def test_srun_starts_mpich(run_step: Callable, mpich_venv: Path, final_alone: dict, tmp_path: Path) -> None:
     done = run_step(tmp_path / "run", *SHORT, mpi="pmi2", ranks=3, venv=mpich_venv)
     assert done.returncode == 0
@@ -76,6 +77,7 @@ def test_srun_starts_open_mpi(run_step: Callable, final_alone: dict, tmp_path: P
     assert "Open MPI" in done.stdout
 
 
+@pytest.mark.slow
 def test_a_batch_script_starts_mpirun(
     launch: Callable, cluster: dict[str, str], final_alone: dict, tmp_path: Path
 ) -> None:
@@ -94,6 +96,7 @@ def test_a_batch_script_starts_mpirun(
     assert "\x1b" not in log
 
 
+@pytest.mark.one_quick_case
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH"])
 def test_worlds_of_one_are_refused_with_the_way_out(
     run_step: Callable, request: pytest.FixtureRequest, is_mpi_wheel: bool, tmp_path: Path, library: str

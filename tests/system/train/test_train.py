@@ -34,20 +34,12 @@ SUMMARY_KEYS = {
 SHORT = ("training.max_steps=6", "model.engine=numpy", "run.log_every=2", "run.curves=false")
 
 
-@pytest.mark.parametrize(
-    ("engine", "epochs", "accuracy"),
-    [
-        ("numpy", 8, 0.95),
-        pytest.param("torch", 15, 0.97, marks=pytest.mark.slow),
-        pytest.param("numpy", 15, 0.97, marks=pytest.mark.slow),
-    ],
-)
-def test_eight_ranks_learn_the_digits(
-    launch: Callable, repository: Path, tmp_path: Path, engine: str, epochs: int, accuracy: float
-) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["numpy", "torch"])
+def test_eight_ranks_learn_the_digits(launch: Callable, repository: Path, tmp_path: Path, engine: str) -> None:
     done = launch(
         *("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", f"model.engine={engine}"),
-        f"training.epochs={epochs}",
+        "training.epochs=15",
         ranks=8,
         timeout=180,
     )
@@ -55,7 +47,7 @@ def test_eight_ranks_learn_the_digits(
     told = summary(tmp_path)
     assert told["status"] == "completed"
     assert told["world_size"] == 8
-    assert told["final"]["test_accuracy"] >= accuracy
+    assert told["final"]["test_accuracy"] >= 0.97
     assert told.keys() >= SUMMARY_KEYS
     assert told["breakdown_seconds"].keys() == {"compute", "communication", "optimizer", "data", "other"}
     assert len(told["bytes_sent"]) == len(told["peak_rss_bytes"]) == 8

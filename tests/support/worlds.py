@@ -1,0 +1,75 @@
+"""Which cases of a parallel test run in which worlds. All cases in all worlds would take most of a day.
+
+`make test` runs `quick_share`, and `make test-all` adds `further_share`. Both choose by the names of the cases, so that
+all ranks and launches agree.
+"""
+
+from typing import NamedTuple
+from zlib import crc32
+
+from support.pairs import covering, pairs_of
+
+LARGEST_WORLD = 4
+
+
+class Place(NamedTuple):
+    """A kind of world that tests run in."""
+
+    has_mpi: bool
+    size: int
+
+
+class Case(NamedTuple):
+    """A test with its parameters. `values` has a key for the value of each, and `places` are those that it fits."""
+
+    name: str
+    values: tuple
+    places: tuple[Place, ...]
+    is_slow: bool
+    is_one_of_many: bool
+
+    @property
+    def number(self):
+        return crc32(self.name.encode())
+
+    @property
+    def usual_place(self):
+        several = [place for place in self.places if place.has_mpi and place.size > 1] or self.places
+        return several[self.number // 8 % len(several)]
+
+
+def quick_share(cases, in_every_world):
+    """Pairs of a case and a place: each case that is not slow once, but only every eighth of `many_cases`."""
+    cases = sorted(case for case in cases if not case.is_slow)
+    cases = cases[:1] + [case for case in cases[1:] if not case.is_one_of_many or case.number // 64 % 8 == 0]
+    share = {(case, case.usual_place) for case in cases}
+    if in_every_world:
+        share |= _further(cases, share, lambda case, place: {place})
+    return share
+
+
+def further_share(cases, in_every_world):
+    """Each slow case once. Other tests meet each size, both launchers, and each pair of values of `many_cases`."""
+
+    def goals(case, place):
+        of_world = {f"size {place.size}", f"MPI {place.has_mpi}"}
+        if case.is_one_of_many and len(case.values) > 1:
+            return of_world | pairs_of((*case.values, place.size))
+        return of_world | {(case.name, place.size if in_every_world else None)}
+
+    share = {(case, case.usual_place) for case in cases if case.is_slow}
+    return share | _further([case for case in cases if not case.is_slow], quick_share(cases, in_every_world), goals)
+
+
+def _further(cases, share, goals):
+    """The runs that reach the goals which `share` leaves."""
+
+    def goals_of(run):
+        case, place = run
+        if place.size == 1 and case.usual_place.size > 1:  # one rank shows too little of a case to stand for others
+            return goals(case, place) - goals(case, case.usual_place)
+        return goals(case, place)
+
+    runs = [(case, place) for case in cases for place in case.places]
+    reached = set().union(*map(goals_of, share))
+    return set(covering(runs, goals_of, lambda run: f"{run[1]} {run[0].name}", reached))
