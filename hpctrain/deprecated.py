@@ -104,6 +104,17 @@ class RenamedAttribute:
         return getattr(instance, self._new)
 
 
+def moved_method(attribute: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    """In the body of a class, `save = moved_method("saver", Saver.save)` for what is now `self.saver.save`."""
+
+    @wraps(method)
+    def call(self: object, *arguments: Any, **keywords: Any) -> Any:
+        warn(f"{type(self).__name__}.{method.__name__}", f"{attribute}.{method.__name__}")
+        return method(getattr(self, attribute), *arguments, **keywords)
+
+    return call
+
+
 def renamed_arguments(**new_names: str) -> Callable[[Function], Function]:
     """Let a function, or the constructor of a class, accept old names of keyword arguments: `old="new"`."""
 

@@ -25,10 +25,10 @@ from hpctrain.job.load import load_job
 from hpctrain.job.settings import Parallel
 from hpctrain.launch.world import World, join
 from hpctrain.layout.blocks import blocks
+from hpctrain.run.votes import Votes
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.run import run_of
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 STATES = {
     "replicated": ["parallel.gradient_sync=replicated"],

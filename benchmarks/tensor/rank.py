@@ -33,10 +33,10 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 MODELS: Mapping[str, tuple[Model, tuple[int, ...], int, int]] = {
     "gpt": (Model(kind="transformer", layers=6, width=384, heads=8), (128,), 256, 8),

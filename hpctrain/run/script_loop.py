@@ -16,14 +16,17 @@ from zlib import crc32
 
 import numpy as np
 
-from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError, Preempted, SettingsError
+from hpctrain.parallel.data.execution_mode import Synchronous
 from hpctrain.parallel.registry import distributed_models
+from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
-from hpctrain.run.reporters.reporter import RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.summary import facts_of_world, summary_of_model
+from hpctrain.run.votes import agree
 
 if TYPE_CHECKING:
     from hpctrain.run.run import Run
@@ -32,30 +35,36 @@ if TYPE_CHECKING:
 MOST_VALUES = 60
 """In one call of `run.step`."""
 
+_PLACES = [*map(str, range(MOST_VALUES))]  # a vote has the same length whatever a rank passes
 _NAME = "hpctrain_loop"  # under which it is tracked
 
 
 class ScriptLoop:
-    """All ranks call each method, except `info` and `replica`.
+    """Implements `SavedLoop`. All ranks call each method, except `info` and `replica`.
 
     Attributes:
         is_over: whether the run has made its last step, because of its step limit or `run.stop()`.
         is_filler_handled: whether the script has given the current filler no weight, or has asked whether it is one.
     """
 
+    saves_generators = True
+    advice = "Try a smaller learning rate, or clip the gradients"
+
     def __init__(self, run: Run) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = self.is_filler_handled = False
-        self._is_at_limit = self._is_stopping = self._is_due = self._has_stepped = self._has_warned = False
-        self._is_saved = not run.saver.is_from_snapshot  # whether the newest checkpoint has all steps and epochs
+        self._is_at_limit = self._has_stepped = self._has_warned = False
+        self._step_end = run.step_end
+        self._step_end.follow(self)
+        self._step_end.mark_loaded()
+        self._all_ranks = Synchronous(run.world, run.world)
         self.private: PrivateLoop | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
         self._served: list[LoaderPass] = []  # those of the batches that the loop works on
         self._is_used = False  # whether it has computed a mean or a step of them
-        self._sums: dict[str, list[float]] = {}  # of the values of this epoch's steps, and of their weights
         self._summed_epoch: tuple[int, int] = (0, 0)
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources of those whose loaders were made before the first step
@@ -85,7 +94,7 @@ class ScriptLoop:
         return {
             "position": {**position, "passes": passes},
             "streams": [of_all_replicas(world, source.ended) for source in self._streams],
-            "sums": (self._summed_epoch, self._sums),
+            "sums": (self._summed_epoch, self._step_end.epoch_sums),
             "final": self.run.world.comm.gather_objects(self.run.final)[0],
             "is_stopped": self.is_over and not self._is_at_limit,
             "has_all_models": self._has_all_models,
@@ -94,7 +103,7 @@ class ScriptLoop:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At the start of the script."""
         self.position.load_state_dict(state["position"])
-        self._summed_epoch, self._sums = state["sums"]
+        self._summed_epoch, self._step_end.epoch_sums = state["sums"]
         self._stream_ends = state.get("streams", [])
         self.run.final.update(state["final"])
         self.is_over, self._has_all_models = state["is_stopped"], state["has_all_models"]
@@ -139,7 +148,7 @@ class ScriptLoop:
             self.run.tracked.restore_generators()
             self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self.synchronizers()))
             for synchronizer in self.synchronizers()[:1]:
-                self.run.find_device_path(synchronizer)
+                self.run.reports.find_device_path(synchronizer)
         self.run.timer.restart()
 
     # Epochs and batches
@@ -158,23 +167,24 @@ class ScriptLoop:
                     self._end_epoch(is_last=position.epoch + 1 == number)
             is_left = True
         finally:
-            self._is_saved = self._is_saved and (is_left or self._is_at_limit)
+            if not (is_left or self._is_at_limit):
+                self._step_end.mark_changed()
             position.leave_epochs()
 
     def _end_epoch(self, *, is_last: bool) -> None:
-        if self._is_at_limit and self._is_saved:
+        if self._is_at_limit and self._step_end.is_saved:
             self._keep_best(can_save=True)
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
-        self._is_saved = False
+        self._step_end.mark_changed()
         self._vote({}, 0)
         self._keep_best(can_save=True)
-        if is_last or self.is_over or self._is_stopping:
-            self._save()
+        if is_last or self.is_over or self._step_end.is_stopping:
+            self._step_end.save()
         else:
-            self._save_what_is_due()
-        if self._is_stopping and not (is_last or self.is_over):
+            self._step_end.save_what_is_due()
+        if self._step_end.is_stopping and not (is_last or self.is_over):
             self._exit_preempted()
 
     def steps(self, number: int) -> Iterator[int]:
@@ -278,7 +288,7 @@ class ScriptLoop:
         seconds = run.timer.end_step()
         seconds["compute"], seconds["other"] = seconds["compute"] + seconds["other"], 0.0
         self._check_restored()
-        self._is_used, self._is_saved = True, False
+        self._is_used = True
         passes = position.open_passes
         _, samples, own = map(sum, zip([0, 0, 0], *(one.since_step for one in passes), strict=True))
         if self.private:
@@ -292,21 +302,23 @@ class ScriptLoop:
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
         run.num_steps += 1
-        record = self._record(means, samples, seconds)
-        run.add_step(seconds, 0 if run.world.rank else samples)
+        self._add_to_epoch(means, samples or 1)
+        record = self._step_end.record_step(
+            {"learning_rate": run.learning_rate, **means},
+            epoch=position.epoch,
+            samples=samples,
+            local_samples=0 if run.world.rank else samples,
+            seconds=seconds,
+        )
         self._is_at_limit = run.num_steps == run.settings.max_steps
         self.is_over = self.is_over or self._is_at_limit
-        self._is_due = self._is_due or run.saver.is_due_by_steps(run.num_steps)
-        run.report(lambda reporter: reporter.keep_step(record))
         self._keep_best()
-        can_wait = position.is_at_last_batch  # for the end of the epoch
-        if position.can_continue and (self._is_at_limit or self._is_stopping):
-            self._save()
-        run.report(lambda reporter: reporter.on_step(record))
-        if position.can_continue and not can_wait:
-            self._save_what_is_due()
-            if self._is_stopping and not self.is_over and run.num_steps != self._total_steps:
-                self._exit_preempted()
+        must_save = position.can_continue and (self._is_at_limit or self._step_end.is_stopping)
+        may_save = position.can_continue and not position.is_at_last_batch  # else the end of the epoch saves
+        is_last = self.is_over or run.num_steps == self._total_steps
+        self._step_end.finish_step(record, must_save=must_save, may_save=may_save, is_last=is_last)
+        if may_save and self._step_end.is_stopping and not is_last:
+            self._exit_preempted()
 
     def _check_restored(self) -> None:
         if not self._has_stepped:
@@ -328,55 +340,36 @@ class ScriptLoop:
             self.run.saver.only_as_told()
         if passes and passes[0].length:
             self._steps_per_epoch = ceil(passes[0].length / max(passes[0].since_step[0], 1))
-        self.run.begin(self.info())
+        self.run.reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int) -> dict[str, float]:
         """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
         run, names = self.run, sorted(values)
         checksum = crc32(" ".join(names).encode())
-        votes = [bool(run.stop_request), run.saver.votes(run.wants_checkpoint), run.wants_end]
-        numbers = np.zeros(5 + MOST_VALUES)  # the same length whatever a rank passes
-        numbers[: 5 + len(names)] = (
-            *votes,
-            checksum,
-            weight,
-            *(values[name] * weight if weight else 0 for name in names),
-        )
-        stops, saves, ends, checksums, total, *sums = run.world.all_reduce(numbers, Op.SUM).tolist()
-        if checksums != checksum * run.world.size:
+        totals = dict.fromkeys(_PLACES, 0.0)
+        if weight:
+            totals.update(zip(_PLACES, (values[name] * weight for name in names), strict=False))
+        agreed = agree(self._all_ranks, MetricSums({**totals, "names": checksum}, weight), self._step_end.votes())
+        if agreed.sums.metrics["names"] != checksum * run.world.size:
             raise ModelError(
                 f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
                 "names on all ranks, or use run.log() for what only rank 0 has"
             )
-        self._is_stopping = self._is_stopping or bool(stops)
-        if saves:
-            run.agree_on_saves()
-        self.is_over = self.is_over or bool(ends)
-        means = dict(zip(names, sums, strict=False))
-        return {name: means[name] / total if total else nan for name in values}
+        self._step_end.accept(agreed.votes)
+        self.is_over = self.is_over or agreed.votes.end
+        means = dict(zip(names, agreed.sums.means().values(), strict=False))
+        return {name: means[name] for name in values}
 
-    def _record(self, means: dict[str, float], samples: int, seconds: Mapping[str, float]) -> StepRecord:
-        run, epoch = self.run, self.position.epoch
-        if self._summed_epoch != (self.position.phase, epoch):
-            self._summed_epoch, self._sums = (self.position.phase, epoch), {}
-        for name, mean in means.items():
-            if isfinite(mean):
-                total, weight = self._sums.get(name, (0.0, 0.0))
-                total, weight = self._sums[name] = [total + mean * (samples or 1), weight + (samples or 1)]
-                run.final[f"train_{name}"] = total / weight
-        return StepRecord(
-            step=run.num_steps,
-            epoch=epoch,
-            has_loss="loss" in means,
-            loss=means.pop("loss", nan),
-            accuracy=means.pop("accuracy", None),
-            learning_rate=means.pop("learning_rate", run.learning_rate),
-            samples=samples,
-            seconds=seconds,
-            bytes_sent=run.world.traffic.bytes_sent,
-            more=means,
-            epsilon=run.privacy.epsilon if run.privacy else None,
-        )
+    def _add_to_epoch(self, means: Mapping[str, float], weight: int) -> None:
+        epoch = self.position.phase, self.position.epoch
+        if self._summed_epoch != epoch:
+            self._summed_epoch = epoch
+            self._step_end.epoch_sums = {}
+        totals = {name: mean * weight for name, mean in means.items() if isfinite(mean)}
+        self._step_end.add_to_epoch(MetricSums(totals, weight))
+        for name in totals:
+            total, samples = self._step_end.epoch_sums[name]
+            self.run.final[f"train_{name}"] = total / samples
 
     # Checkpoints and the end
 
@@ -403,51 +396,40 @@ class ScriptLoop:
                 "evaluate and log at the end of an epoch, or after optimizer.step() in a loop over run.loader() or "
                 "run.steps()"
             )
-        if run.num_steps and best.is_better(float(own[0])):
-            self._save()
-            best.mark(run.num_steps, float(own[0]))
+        self._step_end.keep_if_best(float(own[0]))
 
-    def _save_what_is_due(self) -> None:
-        run = self.run
-        if self._is_due or run.saver.is_due:
-            self._save(is_periodic=True)
-        if run.saver.is_snapshot_due(run.num_steps) and not self.is_over:
-            run.write_snapshot(self._state())
+    def snapshots(self) -> Snapshots:
+        """A script tracks all its arrays."""
+        yield from ()
 
-    def _save(self, *, is_periodic: bool = False) -> None:
-        if not self._is_saved:
-            self.run.write_checkpoint(self._state(), is_periodic=is_periodic)
-        elif not is_periodic:
-            self.run.saver.wait()
-        self._is_saved, self._is_due = True, False
-
-    def _state(self) -> dict[str, Any]:
+    def checkpoint_state(self) -> dict[str, Any]:
+        """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()
         strategy = next((one.strategy for one in self.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 
     def _exit_preempted(self) -> NoReturn:
-        self.run.note_stop()
+        self._step_end.note_stop()
         self._end("preempted")
         raise SystemExit(Preempted.exit_code)
 
     def finish(self) -> None:
         """The script has come to its end."""
         if self._has_stepped or self.run.saver.is_from_snapshot:
-            self._save()
+            self._step_end.save()
         self._keep_best(can_save=True)
-        if (best := self.run.best) and not best.summary():
-            self.run.note(f"checkpoint.keep_best has kept nothing, because run.log() never got {best.metric.name}")
         self._end("completed")
 
     def _end(self, status: str) -> None:
         run = self.run
-        run.begin(self.info())
+        run.reports.begin(self.info())
         synchronizer = next(iter(self.synchronizers()), None)
         per_epoch = self._steps_per_epoch
         epochs = run.num_steps / per_epoch if per_epoch else self.position.epoch
-        run.end(status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})})
+        run.reports.end(
+            status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})}
+        )
 
     def info(self) -> RunInfo:
         """What is known so far; totals that are not known are 0."""

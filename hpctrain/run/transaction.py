@@ -23,18 +23,19 @@ class StartTransaction:
     Attributes:
         is_pending: from `begin` until `commit`.
         starter: on rank 0, from `begin` on.
+        backup: that of the run, which starts to upload at the commit.
     """
 
     def __init__(self) -> None:
         self.is_pending = False
         self.starter: Starter | None = None
-        self._backup: RunBackup | None = None
+        self.backup: RunBackup | None = None
         self._held: list[Callable[[], None]] | None = None
 
-    def begin(self, run: Run, backup: RunBackup | None) -> None:
+    def begin(self, run: Run) -> None:
         """The run has found its checkpoint. Raises HpctrainError."""
         start, request = run.loaded.start, run.loaded.start.request
-        self.is_pending, self._backup = True, backup
+        self.is_pending = True
         self._held = None if start.is_first else []
         if request.is_script and (request.has_outer_dir or request.has_outer_resume or request.is_supervised):
             OPENED.add(run.dir.resolve())
@@ -68,8 +69,8 @@ class StartTransaction:
         held, self._held = self._held or [], None
         for action in held:
             action()
-        if self.starter and self._backup:
-            self._backup.start(run.run_dir.key)
+        if self.starter and self.backup:
+            self.backup.start(run.run_dir.key)
         if self.starter and run.checkpoint and not run.stop_request:
             run.quick_stop.catch_up(run.checkpoint.path)
         run.timer.restart()
@@ -88,6 +89,6 @@ class StartTransaction:
         run.note("this start has made no step, so the files of the run stay as they are")
         if starter and is_in_place and is_same_job:
             starter.repair()
-        if starter and is_in_place and self._backup and status == "completed":
+        if starter and is_in_place and self.backup and status == "completed":
             note_backup_error(run.run_dir, "")
-            self._backup.start(run.run_dir.key, prunes=False)
+            self.backup.start(run.run_dir.key, prunes=False)

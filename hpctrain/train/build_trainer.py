@@ -75,7 +75,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
         **part.state,
         **({"chosen": {"num_nodes": group.num_nodes, **job.parallel.model_dump(mode="json")}} if is_auto else {}),
     }
-    run.find_device_path(part.synchronizer)
+    run.reports.find_device_path(part.synchronizer)
     run.startup.end("model")
     return Trainer(
         run=run,

@@ -48,10 +48,10 @@ def run_job(run: Run, loaded: LoadedJob, staged: StagedCopies | None = None, tas
                 return _train(run, loaded, staged or StagedCopies(), task)
             except BaseException as raised:
                 failure = explained(raised, loaded.job, run.world.rank)
-                run.fail(failure)  # while the directory is locked, and signals are caught
+                run.reports.fail(failure)  # while the directory is locked, and signals are caught
                 raise failure from failure.__cause__
     except BaseException as failure:
-        run.fail(failure)
+        run.reports.fail(failure)
         raise
 
 
@@ -84,9 +84,9 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
     if job.training.ema:
         notes += (f"evaluations use the moving average (EMA) of the weights, with decay {job.training.ema}",)
     run.startup.end("resume")
-    run.describe(record_content(job, asked), trainer.data.preparation)
+    run.reports.describe(record_content(job, asked), trainer.data.preparation)
     info = run_info(trainer, (*staged.notes, *trainer.notes, *(() if run.privacy else trainer.data.report), *notes))
-    run.begin(info)
+    run.reports.begin(info)
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):  # reported once
         status = trainer.fit()
     bubble = None if run.quick_stop else find_bubble(trainer.plan, job.parallel, run.timer.passes)
@@ -96,5 +96,5 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
             title = f"{info.name}   {info.mesh.partition(':')[0]}   {info.schedule}"
             write_picture(run.run_dir.pipeline, lambda: draw(bubble.planned, bubble.step, title), run.note)
 
-    run.end(status, job_summary(trainer, info.first_step, bubble), draw_pipeline)
+    run.reports.end(status, job_summary(trainer, info.first_step, bubble), draw_pipeline)
     return trainer

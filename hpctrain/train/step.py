@@ -16,8 +16,8 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.step import MetricSums, StepPasses
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import AgreedVotes, Votes, agree, are_losses_finite
 from hpctrain.train.engines.engine import Engine
-from hpctrain.train.votes import AgreedVotes, Votes, agree, are_losses_finite
 
 ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
 """Advice for a loss or a gradient that is not finite."""
@@ -51,7 +51,7 @@ def train_step(
         # The only wait for a GPU. It comes before the update, which cannot be undone, and which then hides the reports.
         gradient, *norms = step.read(gradient, *([] if norm is None else [norm]))
     sums = MetricSums.zero(engine.metrics) if synchronizer.privacy else step.sums()  # they would reveal samples
-    agreed = agree(plan, sums, votes, gradient)
+    agreed = agree(plan.execution_mode, sums, votes, gradient)
     timer.passes.end_step()
     if agreed.is_finite:
         with timer.section("optimizer"):

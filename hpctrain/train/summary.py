@@ -36,7 +36,7 @@ def run_info(trainer: Trainer, notes: tuple[str, ...]) -> RunInfo:
 
 
 def job_summary(trainer: Trainer, first_step: int, bubble: Bubble | None) -> dict[str, Any]:
-    """The entries of summary.json that `Run.end` does not know. All ranks."""
+    """The entries of summary.json that `RunReports.end` does not know. All ranks."""
     totals = trainer.run.statistics.totals(trainer.run.world) if trainer.expected else {}
     return {
         **summary_of_model(trainer.synchronizer),

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace
-from math import isfinite, nan
+from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,25 +19,25 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import Loader, UnreadBatch
 from hpctrain.data.sources.retries import Retries
-from hpctrain.errors import HpctrainError, InputError, NonFiniteLossError
+from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.settings import Parallel, Schedule, Training
 from hpctrain.parallel.moving_average import MovingAverage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import shards
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
+from hpctrain.run.reporters.reporter import StepRecord
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.model_state import ModelState
+from hpctrain.run.votes import AgreedVotes, Interruption, Votes, late_sums, meet
 from hpctrain.train.balance import Balance
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.job_task import TrainingData
 from hpctrain.train.patience import Plateaus
 from hpctrain.train.step import ADVICE, evaluate, name_non_finite, non_finite_gradient, train_step
 from hpctrain.train.task import Callback
-from hpctrain.train.votes import AgreedVotes, Interruption, Votes, late_sums, meet
 
 if TYPE_CHECKING:  # jobs with a fixed strategy do not need this slow import
     from hpctrain.costs.mesh_step import MeshStep
@@ -50,6 +50,8 @@ _MOST_SKIPPED = 10  # maximum number of consecutive skipped steps, or an epoch i
 @dataclass
 class Trainer:
     """The loop of every job, from its first step to its end. All ranks create one, and call `fit`.
+
+    It implements `SavedLoop`.
 
     Attributes:
         run: reports, writes the checkpoints, and has the stop requests.
@@ -104,13 +106,17 @@ class Trainer:
     weights_sha256: str = field(default="", init=False)
     read_error: HpctrainError | None = field(default=None, init=False)
 
+    saves_generators = False  # each pass seeds them
+    advice = ADVICE
+
     def __post_init__(self) -> None:
+        self._step_end = self.run.step_end
+        self._step_end.follow(self)
         self.timer, self.final = self.run.timer, self.run.final
         self.run.epoch_of_step = lambda step: max(step - 1, 0) // self.train_loader.batches_per_epoch
         self._evaluated_step = -1
         self._evaluation: dict[str, float] = {}  # the newest, until the callbacks have got it
         self._is_ended = False  # whether `run.stop()` has completed the run
-        self._epoch_sums = MetricSums.zero(self.engine.metrics)
         self._meeting: int | None = None  # the step at whose end all ranks meet
         self._votes = Votes()  # votes of all ranks: what to do when they meet
         self._num_skipped = 0  # number of consecutive skipped steps
@@ -131,7 +137,7 @@ class Trainer:
         if run.settings.checkpoint.keep_best:
             test_data = self.data.test_fingerprint
             self.best = BestCheckpoint(run.settings.checkpoint, run.run_dir, run.world.comm, names, terms, test_data)
-            run.watch_best(self.best)
+            self._step_end.watch_best(self.best)
         return Plateaus(self.training, self.schedule, names, terms)
 
     @property
@@ -152,11 +158,11 @@ class Trainer:
         self.run.num_steps = step
         epoch, self._is_ended = state.get("epoch", {}), bool(state.get("is_ended"))
         self._plateaus.load(state)
-        if is_newest and not self.run.saver.is_from_snapshot:
-            self.run.saver.saved_step = step
+        if is_newest:
+            self._step_end.mark_loaded()
         if epoch.keys() == {*self.engine.metrics, "samples"} and not self.run.privacy:  # older versions have others
             sums = {name: float(epoch[name]) for name in self.engine.metrics}
-            self._epoch_sums = MetricSums(sums, int(epoch["samples"]))
+            self._step_end.add_to_epoch(MetricSums(sums, int(epoch["samples"])))
             self.final.update(_named("train", self._means(self._epoch_sums)))
 
     @property
@@ -177,8 +183,8 @@ class Trainer:
         and StoreUnavailableError if they were not available for a single step.
         """
         first_step = self.step
-        if 0 < self.step != self.run.saver.saved_step and not self.run.saver.is_from_snapshot:
-            self._save()  # so that a resumed run continues from here, even if this one fails soon
+        if self.step and not self.run.saver.is_from_snapshot:
+            self._step_end.save()  # so that a resumed run continues from here, even if this one fails soon
         was_ended = self._is_ended
         if self.best and self.step < self.total_steps and not was_ended:
             self.best.go_on()
@@ -194,8 +200,10 @@ class Trainer:
                 self.timer.restart()  # ranks waited for each other
             stopped = stopped or (self._evaluation_is_due() and self._evaluate_on_the_way())
         stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
-        if (not self._is_saved() or self._is_ended != was_ended) and not self.read_error:
-            self._save()  # before an evaluation, which may be long
+        if self._is_ended != was_ended:
+            self._step_end.mark_changed()
+        if not self.read_error:
+            self._step_end.save()  # before an evaluation, which may be long
         if not stopped:
             self.run.quick_stop.cancel()
         if not self.run.quick_stop:
@@ -234,7 +242,7 @@ class Trainer:
                 if self._stops_before(batch):
                     return True
                 if self.step % per_epoch == 0:
-                    self._epoch_sums = MetricSums.zero(self.engine.metrics)
+                    self._step_end.epoch_sums = {}
                 # A rank that does not step together with the others goes on without samples until they meet.
                 if self._run_step(batch.placeholder(0) if isinstance(batch, UnreadBatch) else batch):
                     return True
@@ -294,18 +302,17 @@ class Trainer:
     def _save_and_stop(self) -> None:
         if self._agree_on_end():
             return
-        if self.step and not self._is_saved():
-            self._save()  # first, because the job may be killed soon after a signal
+        if self.step:
+            self._step_end.save()  # first, because the job may be killed soon after a signal
         self._note_stop()
 
     def _run_step(self, batch: Batch) -> bool:
         run, rate = self.run, self.learning_rate(self.step, self.total_steps) * self._plateaus.factor
         is_logged = (self.step + 1) % run.settings.run.log_every == 0 or self.step + 1 == self.total_steps
         self.synchronizer.measures_norm = is_logged
-        mine = Votes(
-            stop=bool(run.stop_request) or run.wants_end or self._unread is not None,
-            save=run.saver.votes(run.wants_checkpoint),
-        )
+        mine = self._step_end.votes()
+        if self._unread:
+            mine = replace(mine, stop=True)
         if (class_weights := getattr(self.engine, "class_weights", None)) and not run.privacy:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if self.plan.execution_mode.together else None)
@@ -322,23 +329,38 @@ class Trainer:
         self.run.num_steps += 1
         seconds = self.timer.end_step()
         together = self._meet(agreed.votes)
-        late = late_sums(self.plan, self.engine.metrics) if together else MetricSums.zero(self.engine.metrics)
-        self._epoch_sums += agreed.sums + late if agreed.is_finite else late
-        stops = together and self._votes.stop
+        late = (
+            late_sums(self.plan.execution_mode, self.engine.metrics)
+            if together
+            else MetricSums.zero(self.engine.metrics)
+        )
+        self._step_end.add_to_epoch(agreed.sums + late if agreed.is_finite else late)
         norm = {"gradient_norm": self.synchronizer.gradient_norm} if is_logged and agreed.is_finite else {}
         record = self._record(batch, agreed.sums + late, rate, seconds, norm)
-        self.run.report(lambda reporter: reporter.keep_step(record))
         for callback in self.callbacks:
             callback.on_step(run, self.engine.module, record.metrics)
-        if self.plan.execution_mode.together:
-            stops = stops or self._agree_on_end()
-        elif together:
+        stops = self._agree_on_stop(together)
+        is_preempted = stops and not self._is_ended
+        self._step_end.finish_step(
+            record,
+            must_save=is_preempted and self.step > 0,
+            may_save=together and not stops,
+            is_last=self.step >= self.total_steps,
+        )
+        if is_preempted:
+            self._note_stop()
+        return stops
+
+    def _agree_on_stop(self, has_met: bool) -> bool:
+        """Whether this step is the last: by a vote, for a failed read, or since a callback has just ended the run."""
+        mode = self.plan.execution_mode
+        stops = has_met and (self._votes.stop or self._votes.end)
+        if has_met and not mode.together:
             stops = self._agree_on_read_error() or stops
-        if stops:
-            self._save_and_stop()
-        self.run.report(lambda reporter: reporter.on_step(record))
-        if together and not stops:
-            self._save_what_is_due()
+        if mode.together or stops:
+            stops = self._agree_on_end() or stops
+        if has_met and not stops:
+            self._step_end.accept(self._votes)
         return stops
 
     def _meet(self, votes: Votes) -> bool:
@@ -349,7 +371,7 @@ class Trainer:
         is_due = votes or self.plan.execution_mode.has_met or is_last or saves or self.run.saver.is_due
         is_due = is_due or (self._all_evaluate and self._evaluation_is_due())
         if self._meeting is None and is_due:
-            self._meeting, self._votes = meet(self.plan, self.step, votes)
+            self._meeting, self._votes = meet(self.plan.execution_mode, self.step, votes)
         return self._meeting == self.step
 
     def _note_stop(self) -> None:
@@ -358,7 +380,7 @@ class Trainer:
         if self.read_error is not None:
             self.run.note(f"{self.read_error}: stops after step {self.step}")
             return
-        self.run.note_stop()
+        self._step_end.note_stop()
 
     def _handle_non_finite(self, batch: Batch, agreed: AgreedVotes) -> None:
         self.engine.means(agreed.sums)  # raises if the weights of a task are the cause
@@ -389,24 +411,24 @@ class Trainer:
         privacy, own = self.run.privacy, len(batch) if is_first else 0
         if privacy:  # the real size of a batch is secret
             own = 0 if self.plan.world.rank else privacy.batch_size
-        self.run.add_step(seconds, own)
         if self.balance:
             self.balance.add(seconds, len(batch))
         self.final.update({} if privacy else _named("train", self._means(self._epoch_sums)))
-        means = {"loss": nan} if privacy else self._means(sums)
-        return StepRecord(
-            step=self.step,
+        means = {} if privacy else self._means(sums)
+        return self._step_end.record_step(
+            {**means, **more, "learning_rate": rate},
             epoch=batch.epoch,
-            loss=means.pop("loss"),
-            accuracy=means.pop("accuracy", None),
-            learning_rate=rate,
             samples=privacy.batch_size if privacy else sums.samples,
+            local_samples=own,
             seconds=seconds,
-            bytes_sent=self.plan.world.traffic.bytes_sent,
-            more={**means, **more},
-            has_loss=not privacy,
-            epsilon=privacy.epsilon if privacy else None,
         )
+
+    @property
+    def _epoch_sums(self) -> MetricSums:
+        sums = self._step_end.epoch_sums
+        if not sums:
+            return MetricSums.zero(self.engine.metrics)
+        return MetricSums({name: total for name, (total, _) in sums.items()}, samples=int(sums["loss"][1]))
 
     def _means(self, sums: MetricSums) -> dict[str, float]:
         """The mean of each metric; the perplexity is computed from one of them."""
@@ -458,13 +480,10 @@ class Trainer:
             if note := self._plateaus.add(self.step, figures):
                 run.note(note)
             self.early_stop = self._plateaus.early_stop()
-        value = figures[best.metric.name] if best else 0.0
-        is_best = best is not None and best.is_better(value)
-        if (is_best or self.early_stop) and not self._is_saved():
-            self._save()
-        if best and is_best:
-            best.mark(self.step, value, is_extra=not is_due)
+        if best:
+            self._step_end.keep_if_best(figures[best.metric.name], is_extra=not is_due)
         if stop := self.early_stop:
+            self._step_end.save()
             run.note(
                 f"early stopping after step {self.step:,}: {stop['metric']} has not improved since step "
                 f"{stop['step']:,}; to go on, set training.early_stopping.patience={stop['since'] + 1} or more"
@@ -490,63 +509,30 @@ class Trainer:
         if sums is None or is_unread:
             return False
         self._evaluated_step = self.step
-        means = self._means(sums)
-        self._evaluation = _named("test", means)
-        self.final.update(self._evaluation)
-        record = EvaluationRecord(
-            step=self.step,
+        self._evaluation = _named("test", self._means(sums))
+        self._step_end.record_evaluation(
+            self._evaluation,
             epoch=self.run.epoch_of_step(self.step),
-            loss=means.pop("loss"),
-            accuracy=means.pop("accuracy", None),
             samples=sums.samples,
             seconds=time.perf_counter() - start,
-            more={**_named("test", means), **self.plan.weight_sync.metrics()},
+            **self.plan.weight_sync.metrics(),
         )
-        self.run.report(lambda reporter: reporter.on_evaluate(record))
         return True
 
-    def _save_what_is_due(self) -> None:
-        run, saver = self.run, self.run.saver
-        if self._votes.save:
-            with _advising():
-                run.agree_on_saves()
-        if saver.is_due or saver.is_due_by_steps(self.step):
-            self._save(is_periodic=True)
-        if saver.is_snapshot_due(self.step) and self.step < self.total_steps:
-            run.write_snapshot(self._state(), self._snapshots())
-
-    def _is_saved(self) -> bool:
-        """Whether this step has a checkpoint, after the wait for one in the background. All ranks."""
-        with _advising():
-            self.run.saver.wait()
-        return self.run.saver.saved_step == self.step
-
-    def _save(self, *, is_periodic: bool = False) -> None:
-        with _advising():
-            self.run.write_checkpoint(self._state(), self._snapshots(), is_periodic=is_periodic)
-
-    def _state(self) -> dict[str, Any]:
+    def checkpoint_state(self) -> dict[str, Any]:
+        """See `SavedLoop`."""
         sums = {name: total if isfinite(total) else f"{total}" for name, total in self._epoch_sums.metrics.items()}
         epoch = {**sums, "samples": self._epoch_sums.samples}  # JSON has no NaN, which a metric may be
         state = {"epoch": epoch, **self.state, **self._plateaus.state()}
         return {**state, "is_ended": True} if self._is_ended else state
 
-    def _snapshots(self) -> Snapshots:
+    def snapshots(self) -> Snapshots:
+        """The model, unless the run tracks it, and its moving average."""
         if self.model_state:
             yield from self.model_state.snapshots()
         if self.average:
             comm = self.plan.world.comm
             yield take_snapshot(comm, shards(comm, self.average.segments()))
-
-
-@contextmanager
-def _advising() -> Iterator[None]:
-    """Context of a save, which may find weights that are not finite."""
-    try:
-        yield
-    except NonFiniteLossError as error:
-        error.args = (f"{error}. {ADVICE}, and continue from an earlier checkpoint",)
-        raise
 
 
 def _named(part: str, means: Mapping[str, float]) -> dict[str, float]:

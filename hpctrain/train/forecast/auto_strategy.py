@@ -16,13 +16,13 @@ from hpctrain.parallel.plan import Plan
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.run import Run
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.forecast.choose_strategy import StrategyChoice, StrategyOption, choose_together
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.strategy_trial import NoTrial, StrategyTrial
 from hpctrain.train.free_memory import free_bytes
 from hpctrain.train.job_task import JobTask
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 
 def choose_strategy(job: Job, run: Run, task: JobTask, data: Any, mesh: Mesh) -> StrategyChoice:

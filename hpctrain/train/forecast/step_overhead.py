@@ -11,10 +11,10 @@ from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.forecast.block_costs import median_seconds
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 _LONG_SECONDS = 0.05  # time of a timed step above which the overhead of some milliseconds is negligible
 _SAMPLES = 2  # of a timed micro-batch; batch normalisation needs two

@@ -53,7 +53,8 @@ def test_memory_grows_by_no_more_than_the_largest_array(
     trainer = trained(world, repository, folder, f"model.hidden={[WIDTH] * DEPTH}", *settings)
     Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew; see proc(5)
     before = kilobytes("VmRSS")
-    trainer._save()
+    trainer.run.step_end.mark_changed()
+    trainer.run.step_end.save()
     assert 1024 * (kilobytes("VmHWM") - before) < LARGEST_BYTES
 
 
@@ -70,7 +71,7 @@ def test_weights_that_are_not_finite_replace_no_checkpoint(
         trainer.synchronizer._trainable.owned_weights()[0][-1] = np.nan
     trainer.run.num_steps += 1
     with pytest.raises(NonFiniteLossError, match=r"after step 3 the weights \S+ are not finite.* earlier checkpoint"):
-        trainer._save()
+        trainer.run.step_end.save()
     assert [path.name for path in (folder / "checkpoints").iterdir()] == ["step-00000002"]
 
 

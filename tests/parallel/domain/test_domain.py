@@ -34,10 +34,10 @@ from hpctrain.parallel.partial_state import PartsByName
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 SHAPE = 2, 37, 8
 """Of an image: cells of 4 rows for 9 ranks, and one row that the pools drop."""

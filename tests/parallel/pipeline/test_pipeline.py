@@ -26,11 +26,11 @@ from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.plan import Plan, schedule_of
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 STEPS, SAMPLES, LAST = 5, 26, 7
 """The last batch has 7 samples: fewer than there are micro-batches on some meshes."""

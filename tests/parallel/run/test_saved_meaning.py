@@ -53,8 +53,10 @@ def meaning(run):
 
 def omit_from_checkpoints(patch, entry):
     """As releases up to 161c021c wrote them."""
-    state = Trainer._state
-    patch.setattr(Trainer, "_state", lambda self: {name: value for name, value in state(self).items() if name != entry})
+    state = Trainer.checkpoint_state
+    patch.setattr(
+        Trainer, "checkpoint_state", lambda self: {name: value for name, value in state(self).items() if name != entry}
+    )
 
 
 def test_a_checkpoint_alone_has_the_meaning_of_its_weights(group, folder):

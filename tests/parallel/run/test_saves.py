@@ -27,6 +27,7 @@ from hpctrain.run import run as run_module
 from hpctrain.run.rescue import rescue
 from hpctrain.run.saving import checkpoint_saver
 from hpctrain.run.start.load import load_continued
+from hpctrain.run.step_end import StepEnd
 from hpctrain.train.run import run_job, run_of
 
 QUIET = ("run.curves=false", "run.progress=none")
@@ -40,12 +41,12 @@ class KilledError(Exception):
 @pytest.fixture
 def launch(world, folder, monkeypatch):
     """`launch(group)`: the next run is a new launch of a supervisor; `dies_at`: after the snapshot of that step."""
-    write_snapshot = hpctrain.Run.write_snapshot
+    write_snapshot = StepEnd.write_snapshot
 
     def begin(group=world.group, dies_at=0):
-        def dying(run, *arguments):
-            write_snapshot(run, *arguments)
-            if 0 < dies_at <= run.num_steps:
+        def dying(step_end, *arguments):
+            write_snapshot(step_end, *arguments)
+            if 0 < dies_at <= step_end._run.num_steps:
                 raise KilledError
 
         group.comm.idle_barrier()
@@ -53,7 +54,7 @@ def launch(world, folder, monkeypatch):
         placed = replace(world, group=group, comm=group.comm)
         monkeypatch.setattr(run_module, "supervision", lambda: files)
         monkeypatch.setattr(run_module, "joined_world", lambda: placed)
-        monkeypatch.setattr(hpctrain.Run, "write_snapshot", dying)
+        monkeypatch.setattr(StepEnd, "write_snapshot", dying)
         return placed
 
     return begin

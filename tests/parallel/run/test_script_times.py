@@ -7,13 +7,14 @@ import time
 import pytest
 
 import hpctrain
+from hpctrain.run.reports import RunReports
 
 
 @pytest.mark.most_ranks(2)
 def test_the_start_of_the_reporters_belongs_to_no_step(folder, monkeypatch):
-    clock, begin, days = time.perf_counter, hpctrain.Run.begin, []
+    clock, begin, days = time.perf_counter, RunReports.begin, []
     monkeypatch.setattr(time, "perf_counter", lambda: clock() + 86400 * len(days))
-    monkeypatch.setattr(hpctrain.Run, "begin", lambda run, info: (days.append(1), begin(run, info)))
+    monkeypatch.setattr(RunReports, "begin", lambda *given: (days.append(1), begin(*given)))
     with hpctrain.Run("test", "run.curves=false", "run.progress=none", dir=folder) as run:
         for _ in run.steps(3):
             run.step()

@@ -43,11 +43,11 @@ from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.build_loss import build_loss
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 STEPS, SAMPLES, LAST = 4, 13, 1
 """The last batch has one sample: some replicas have none."""

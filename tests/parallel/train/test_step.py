@@ -22,11 +22,11 @@ from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.engine import Engine
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.engines.torch_engine import TorchEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 SAMPLES, MICRO_BATCHES, RATE = 5, 3, 0.1  # on several ranks some micro-batches are empty
 X, EXTRA, VALUES, WEIGHTS = np.random.default_rng(0).random((4, SAMPLES, 3))

@@ -15,9 +15,9 @@ from hpctrain.data.loader import Loader
 from hpctrain.job.load import load_job
 from hpctrain.launch.world import World
 from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run import votes
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
 from hpctrain.run.saving import quick_stop
-from hpctrain.train import votes
 
 
 class Watcher(Reporter):

@@ -24,6 +24,7 @@ from hpctrain.launch.world import World
 from hpctrain.nn.loss import LOSSES, Loss, cross_entropy
 from hpctrain.parallel.state import WholeState
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
+from hpctrain.run.votes import Votes
 from hpctrain.train import balance
 from hpctrain.train.balance import RankTimes
 from hpctrain.train.engines import nn_engine
@@ -31,7 +32,6 @@ from hpctrain.train.forecast import choose_strategy
 from hpctrain.train.resume import resume
 from hpctrain.train.step import name_non_finite, train_step
 from hpctrain.train.trainer import Trainer
-from hpctrain.train.votes import Votes
 
 
 class Records(Reporter):

@@ -34,7 +34,8 @@ from hpctrain.launch.watchdog import Watchdog
 from hpctrain.resilience.rank_status import RankStatus
 from hpctrain.resilience.stall import StallWatch
 from hpctrain.resilience.status_links import blocks_of, ends_of, pack
-from hpctrain.run.run import Run
+from hpctrain.run.reports import RunReports
+from hpctrain.run.step_end import StepEnd
 from hpctrain.train.__main__ import main as train
 from hpctrain.train.trainer import Trainer
 from support.growth.communicator import PER_NODE, CountingCommunicator
@@ -93,8 +94,8 @@ def _around(owner: Any, name: str, before: Callable[..., object], after: Callabl
     return patch.object(owner, name, wrapper)
 
 
-def _no_end(run: Run, status: str, *_: object) -> None:
-    run.summary = {"status": status}
+def _no_end(reports: RunReports, status: str, *_: object) -> None:
+    reports._run.summary = {"status": status}
 
 
 def _planted_faults(trainer: Trainer, *_: object) -> None:
@@ -139,14 +140,14 @@ def simulate(comm: CountingCommunicator, meter: PhaseMeter, folder: Path, case: 
         meter.mark()
         with (
             _around(Trainer, "_next", lambda trainer, _: trainer.step == 1 and meter.mark("start-up")),
-            _around(Trainer, "_save", lambda _: meter.mark("step"), lambda _: meter.mark("save")),
+            _around(StepEnd, "save", lambda _: meter.mark("step"), lambda _: meter.mark("save")),
         ):
             assert train([*job, f"run.dir={folder}/{case}-{comm.size}"]) == 0
         meter.mark("end")
         if case != "planted":
             with (
                 patch.object(Trainer, "fit", lambda _: meter.mark("resume") or "preempted"),
-                patch.object(Run, "end", _no_end),
+                patch.object(RunReports, "end", _no_end),
             ):
                 train([*job, f"run.dir={folder}/replicas-{comm.size}", "run.resume=auto"])
 

@@ -5,6 +5,7 @@ Only processes are imitated: a launch is a call, and a kill an exception after w
 
 from __future__ import annotations
 
+import inspect
 import io
 import os
 import shlex
@@ -28,6 +29,8 @@ from hpctrain.launch.supervision import supervision
 from hpctrain.launch.world import joined_world
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run.session import Session
+from hpctrain.run.starter import Starter
+from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.supervise.__main__ import main as supervise_main
 from hpctrain.train.__main__ import main as train_main
 
@@ -127,7 +130,7 @@ class Commands:
         patch.setattr("hpctrain.launch.world.join", lambda *_, **__: self._world)
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
-        patch.setattr("hpctrain.run.run.environment_facts", lambda *_: {"nodes": []})
+        patch.setitem(inspect.unwrap(hpctrain.Run.describe).__globals__, "environment_facts", lambda *_: {"nodes": []})
         patch.setattr("hpctrain.run.saving.tracked.global_generators", dict)  # unused, and slow to encode
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
@@ -135,14 +138,15 @@ class Commands:
         patch.setattr(StopRequest, "__enter__", lambda request: request)
         patch.setattr(StopRequest, "__exit__", lambda *_: None)
         after(hpctrain.Run, "__enter__", self._opened)
-        after(hpctrain.Run, "add_step", self._stepped)
-        after(hpctrain.Run, "_on_published", lambda run, step, _: self._visits[-1].saved.append(step))
+        after(StepStatistics, "add", self._stepped)
+        after(Starter, "saved", lambda _, step: self._visits[-1].saved.append(step))
 
     def _opened(self, run):
         step = run.checkpoint.step if run.checkpoint else 0
         self._visits.append(Visit(self.fold, Path(os.path.relpath(run.dir)), step, step, run))
 
-    def _stepped(self, run, *_):
+    def _stepped(self, *_):
+        run = self._visits[-1].run
         self._visits[-1].last_step = run.num_steps
         self._steps_left -= 1
         if self._steps_left == 0 and self._fate == "kill":

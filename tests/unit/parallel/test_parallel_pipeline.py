@@ -39,9 +39,9 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.votes import Votes
 from hpctrain.train.engines.nn_engine import NnEngine
 from hpctrain.train.step import train_step
-from hpctrain.train.votes import Votes
 
 MODELS = {  # of 14 blocks and more
     "mlp": Model(kind="mlp", hidden=[13, 7, 11, 5], dropout=0.2),

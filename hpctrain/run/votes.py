@@ -11,7 +11,7 @@ import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.data.execution_mode import ExecutionMode
 from hpctrain.parallel.step import MetricSums
 
 _SECONDS_BETWEEN_VOTES = 1.0
@@ -24,13 +24,15 @@ class Votes:
     Attributes:
         stop: training was asked to stop.
         save: a save is due, or one in the background can go on.
+        end: `run.stop()` has completed the training.
     """
 
     stop: bool = False
     save: bool = False
+    end: bool = False
 
     def __bool__(self) -> bool:
-        return self.stop or self.save
+        return self.stop or self.save or self.end
 
 
 @dataclass(frozen=True)
@@ -56,33 +58,33 @@ class AgreedVotes:
         return self.has_finite_loss and isfinite(self.gradient)
 
 
-def agree(plan: Plan, sums: MetricSums, votes: Votes, gradient: float) -> AgreedVotes:
+def agree(mode: ExecutionMode, sums: MetricSums, votes: Votes, gradient: float = 0.0) -> AgreedVotes:
     """Exchange sums, votes and a number that is finite if this rank's gradient is finite. Once in each step.
 
     All ranks that step together.
     """
     metrics, numbers = np.append(sums.array(), gradient), _array(votes)
-    plan.execution_mode.agree(metrics, numbers)
+    mode.agree(metrics, numbers)
     return AgreedVotes(sums.with_totals(metrics[:-1]), _votes(numbers), float(metrics[-1]))
 
 
-def meet(plan: Plan, step: int, votes: Votes) -> tuple[int, Votes]:
+def meet(mode: ExecutionMode, step: int, votes: Votes) -> tuple[int, Votes]:
     """The step at whose end all ranks wait for each other, and the votes of all.
 
     All ranks; see `ExecutionMode.meet`.
     """
     numbers = _array(votes)
-    return plan.execution_mode.meet(step, numbers), _votes(numbers)
+    return mode.meet(step, numbers), _votes(numbers)
 
 
-def late_sums(plan: Plan, names: Sequence[str]) -> MetricSums:
+def late_sums(mode: ExecutionMode, names: Sequence[str]) -> MetricSums:
     """The sums of other ranks' steps that `agree` has not returned yet; `names` are those of their metrics.
 
     All ranks, after `meet`.
     """
     sums = MetricSums.zero(names)
     metrics = np.append(sums.array(), 0.0)
-    plan.execution_mode.add_late(metrics)
+    mode.add_late(metrics)
     return sums.with_totals(metrics[:-1])
 
 
@@ -114,12 +116,11 @@ class Interruption:
 
 
 def _array(votes: Votes) -> np.ndarray:
-    return np.array([votes.stop, votes.save], np.float64)
+    return np.array([votes.stop, votes.save, votes.end], np.float64)
 
 
 def _votes(numbers: np.ndarray) -> Votes:
-    stop, save = (numbers > 0).tolist()
-    return Votes(stop, save)
+    return Votes(*(numbers > 0).tolist())
 
 
 def are_losses_finite(sums: Mapping[str, float]) -> bool:

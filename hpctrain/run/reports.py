@@ -1,0 +1,213 @@
+"""`RunReports`: what a run says about itself, from its header to its summary."""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from hpctrain.arrays.library import gpu_arrays_of
+from hpctrain.base.printable import say
+from hpctrain.base.whole_file import json_bytes, write_json, write_whole
+from hpctrain.comm.clocks import clock_offsets
+from hpctrain.comm.trace_json import Trace, trace_json
+from hpctrain.launch.environment_json import environment_facts
+from hpctrain.launch.startup import words
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.gpu import Gpu
+from hpctrain.run.reporters.build import reporters_of
+from hpctrain.run.reporters.curves import Curves
+from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
+from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
+from hpctrain.run.transaction import StartTransaction
+from hpctrain.run.usage.meter import UsageMeter
+from hpctrain.security.cipher import SecretKey
+
+if TYPE_CHECKING:
+    from hpctrain.run.run import Run
+
+log = logging.getLogger("hpctrain")
+
+
+class RunReports:
+    """Each rank has one.
+
+    Attributes:
+        notes: for the header.
+        record: the content of job.json.
+        gpu: on which this rank computes.
+        usage, trace: from the moment when the run has joined its ranks.
+    """
+
+    usage: UsageMeter
+    trace: Trace | None
+
+    def __init__(self, run: Run, transaction: StartTransaction) -> None:
+        self._run = run
+        self._transaction = transaction
+        self.notes: list[str] = []
+        self.record: Mapping[str, Any] = {}
+        self.gpu: Gpu | None = None
+        self._device_path = ""
+
+    def find_device_path(self, synchronizer: Synchronizer) -> None:
+        """For the header: how the arrays of a model on GPUs travel, on its longest axis. All ranks."""
+        on_gpu = self.gpu and all(gpu_arrays_of(bucket.weights) for bucket in synchronizer.trainable.buckets)
+        axis = max(synchronizer.plan.axes.values(), key=lambda group: group.size)
+        if all(self._run.world.comm.gather_objects(bool(on_gpu))) and self.gpu and axis.size > 1:
+            path = axis.describe_path(self.gpu.zeros(1)).partition(";")[0]  # a note has the reasons
+            self._device_path = f", path: {path}"
+
+    def describe(self, record: Mapping[str, Any], preparation: Mapping[str, np.ndarray] | None = None) -> None:
+        """The content of job.json and preparation.npz, which are written with environment.json. All ranks."""
+        run = self._run
+        facts = environment_facts(run.world.comm, run.session.world.launcher)
+        self.record, run.session.owns_summary = record, run.loaded.start.is_first
+        if self._transaction.starter:
+            run_dir = run.run_dir
+            files = {run_dir.job: json_bytes(record), run_dir.environment: json_bytes(facts)}
+            if preparation:
+                files[run_dir.preparation] = _npz_bytes(run_dir.preparation, preparation, run_dir.key)
+            self._transaction.starter.describe(files)
+            machines = {node["boot"] or node["name"] for node in facts["nodes"]}
+            self.usage.shares_machines = len(machines) < run.world.num_nodes
+        run.startup.end("run_dir")
+
+    def begin(self, info: RunInfo) -> None:
+        """Show the header, unless that is done. Any rank."""
+        run = self._run
+        if run.info:
+            return
+        self.usage.begin_training()
+        request = run.loaded.start.request
+        notes = (*run.session.world.notes, *info.notes, *self.notes)
+        info = run.info = replace(
+            info,
+            device=info.device + self._device_path,
+            notes=notes,
+            checkpoints=run.saver.description(),
+            how_to_continue=how_to_resume(request, run.dir) if request.is_script else "",
+            start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
+        )
+        if run.world.rank == 0:
+            tables = {name: table for name, table in self.record.items() if name not in ("format", "origin")}
+            reporters = reporters_of(run.settings.run, tables, run.run_dir, run.note)
+            run.reporters = (run.supervised, *reporters) if run.supervised else reporters
+        self._transaction.write(partial(self._write_info, info))
+        self.report(lambda reporter: reporter.on_start(info))
+        log.info("startup %.2f s: %s", run.startup.total, words(run.startup.seconds))
+
+    def _write_info(self, info: RunInfo) -> None:
+        if self._run.world.rank == 0:
+            write_json(self._run.run_dir.begin, {**asdict(info), "run_dir": str(info.run_dir)})
+        log.info("%s", info)
+
+    def report(self, event: Callable[[Reporter], None]) -> None:
+        """Tell all reporters, which only rank 0 has."""
+        for reporter in self._run.reporters:
+            self._transaction.report(event, reporter)
+
+    def end(self, status: str, more: Mapping[str, Any], last: Callable[[], None] = lambda: None) -> None:
+        """Write summary.json with `more` entries, and show the result; rank 0 then calls `last`. All ranks."""
+        run = self._run
+        group, info = run.world, run.info
+        assert info, "begin comes first"
+        if status == "completed" and run.best and not run.best.summary():
+            run.note(f"checkpoint.keep_best has kept nothing, because no finite {run.best.metric.name} was logged")
+        run.saver.end()
+        self._transaction.end(run, status)
+        run.quick_stop.end()
+        gpu_peaks = group.comm.gather_objects(self.gpu.peak_bytes() if self.gpu else 0)
+        summary = {
+            "status": status,
+            "world_size": group.size,
+            "num_nodes": group.num_nodes,
+            "steps": run.num_steps,
+            "batch_size": info.batch_size,
+            "model": info.model,
+            "num_weights": info.num_weights,
+            "data": info.data,
+            "gradient_sync": info.strategy,
+            "final": run.final,
+            **({"privacy": run.privacy.summary()} if run.privacy else {}),
+            **({"best": run.best.summary()} if run.best else {}),
+            **run.statistics.totals(group),
+            **({"peak_gpu_bytes": gpu_peaks} if any(gpu_peaks) else {}),
+            "startup_seconds": info.startup_seconds,
+            "startup_breakdown_seconds": info.startup_breakdown_seconds,
+            "startup_slowest_seconds": info.startup_slowest_seconds,
+            "warm_up_seconds": run.statistics.warm_up_seconds(group),
+            **(run.supervised.summary() if run.supervised else {}),
+            **more,
+        }
+        summary |= self.usage.summary(steady_rate(summary))
+        summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
+        if run.quick_stop:
+            run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
+        elif not self._transaction.is_pending:
+            self._write_times()
+        if group.rank == 0:
+            if run.num_steps == info.first_step and run.loaded.start.resumes:
+                summary = as_it_ended(run.run_dir, summary, run.note)
+            if not self._transaction.is_pending:
+                write_json(run.run_dir.summary, summary)
+            elif run.supervised:
+                run.supervised.ended_unchanged(status)
+        run.summary, run.session.owns_summary = summary, False
+        self._report_end()
+        if group.rank == 0 and not self._transaction.is_pending:
+            last()
+        # A stopped run catches up at its next start.
+        backup = self._transaction.backup
+        if backup and status == "completed" and (problem := backup.finish(lambda: bool(run.stop_request))):
+            run.summary["backup_error"] = problem
+            if group.rank == 0:
+                note_backup_error(run.run_dir, problem)
+        group.comm.idle_barrier()
+        log.info("%s after step %d", status, run.num_steps)
+
+    def _report_end(self) -> None:
+        run = self._run
+        shown = dict(run.summary)
+        if run.reporters and shown["status"] != "completed" and run.run_dir.has_checkpoint:
+            # A roll-back that has made no step has not happened.
+            shown["resume_with"] = (
+                SAME_COMMAND if self._transaction.is_pending else how_to_resume(run.loaded.start.request, run.dir)
+            )
+        self.report(lambda reporter: reporter.on_end(shown))
+
+    def _write_times(self) -> None:
+        run = self._run
+        group = run.world
+        if self.trace is not None:
+            sections = group.comm.gather_objects(self.trace.sections, root=0)
+            offsets = clock_offsets(group.comm, group.topology.nodes)
+            if group.rank == 0:
+                write_json(run.run_dir.trace, trace_json(sections, offsets))
+        if steps := run.statistics.gather_steps(group):
+            write_whole(run.run_dir.steps, _npz_bytes(run.run_dir.steps, steps, None))
+
+    def fail(self, error: BaseException) -> None:
+        """Write to the run directory that the run failed, and restore the terminal. Any rank."""
+        run = self._run
+        if run.summary or not hasattr(run, "session"):
+            return
+        run.summary = run.session.write_failure(error)
+        try:
+            self._report_end()
+        except Exception as another:  # the first error is the one to report
+            say(f"hpctrain: while ending: {another}", file=sys.stderr)
+
+
+def _npz_bytes(path: Path, arrays: Mapping[str, np.ndarray], key: SecretKey | None) -> bytes:
+    content = io.BytesIO()
+    np.savez(content, **arrays)  # type: ignore[arg-type]
+    return key.seal(content.getvalue(), [path.name]) if key else content.getvalue()
