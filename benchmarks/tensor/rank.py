@@ -136,7 +136,7 @@ def ours(model: str) -> Step:
     stage = blocks.build()
     module = stage.model
     loss = build_loss("cross_entropy", Training(), torch_loss.LOSSES, split_cross_entropy, stage.classes)
-    engine = TorchEngine(module, sgd(module.parameters()), loss=loss, seed=0)
+    engine = TorchEngine(module, sgd(module.parameters()), loss=loss)
     plan = Plan.build(group, module, engine.optimizer, settings, axes=axes, parts=blocks.parts)
     synchronizer = Synchronizer(plan, module, engine.optimizer, read_gradients=False, clip_norm=0.0, warn=print)
     inputs, targets = batch_of(model)

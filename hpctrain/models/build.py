@@ -20,7 +20,7 @@ from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
 from hpctrain.models.layers.spec import LayerSpec, Shape
 from hpctrain.models.layers.split import SplitModel
-from hpctrain.models.model_size import ModelSize, SizeCheck, size_of_layers
+from hpctrain.models.model_size import ModelSize, size_of_layers
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
@@ -110,40 +110,21 @@ def built_in_model(
     )
 
 
-def own_module(
-    settings: job.Model,
-    *,
-    input_shape: Shape,
-    num_outputs: int,
-    seed: int,
-    dtype: str,
-    deferred: bool = False,
-    size_check: SizeCheck | None = None,
-) -> torch.nn.Module:
-    """The module of `settings.factory`, with keyed dropout. See `built_in_model` and `call_factory`.
-
-    `deferred`: large weights have no memory until `torch_deferred_init.materialize`.
-    """
+def build_torch(settings: job.Model, *, seed: int, dtype: str, **sizes: Any) -> torch.nn.Module:
+    """The whole model in torch, built-in or of `settings.factory`, for predictions. See `built_in_model`."""
     import torch
 
     from hpctrain.models.factory import call_factory
     from hpctrain.nn.torch_dropout import replace_dropout
-    from hpctrain.nn.torch_transformer import mark_tables
-    from hpctrain.torch_support.tracing.torch_deferred_init import stand_in
 
-    torch_dtype = getattr(torch, dtype)
-    model = call_factory(
-        settings, input_shape=input_shape, num_outputs=num_outputs, seed=seed, deferred=deferred, size_check=size_check
-    )
-    stand_in(model, torch_dtype)
+    if not settings.factory:
+        model: torch.nn.Module = built_in_model(settings, seed=seed, dtype=dtype, **sizes).build().chunks[0]
+        return model
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)
+        model = call_factory(settings, **sizes)
     replace_dropout(model, seed)
-    mark_tables(model)
-    return model.to(torch_dtype)
-
-
-def build_torch(settings: job.Model, **sizes: Any) -> torch.nn.Module:
-    """The whole model in torch, built-in or of `settings.factory`. Arguments as for `built_in_model`."""
-    return own_module(settings, **sizes) if settings.factory else built_in_model(settings, **sizes).build().chunks[0]
+    return model.to(getattr(torch, dtype))
 
 
 def build_nn(settings: job.Model, xp: ArrayModule, **sizes: Any) -> Module:

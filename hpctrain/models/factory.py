@@ -8,7 +8,6 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,42 +17,23 @@ if TYPE_CHECKING:
     import torch
 
     from hpctrain.job import settings as job
-    from hpctrain.models.model_size import SizeCheck
 
 
-def call_factory(
-    settings: job.Model,
-    *,
-    input_shape: tuple[int, ...],
-    num_outputs: int,
-    seed: int,
-    deferred: bool = False,
-    size_check: SizeCheck | None = None,
-) -> torch.nn.Module:
+def call_factory(settings: job.Model, *, input_shape: tuple[int, ...], num_outputs: int) -> torch.nn.Module:
     """The model returned by `settings.factory`, called with `settings.options`.
 
     If `input_shape` or `num_outputs` are among the named parameters of the factory, they are passed too. (They are not
     passed to `**kwargs`, because the factory may forward these to a function without such parameters.) Modules are
-    searched on Python's path, which begins with the current directory under `python -m`. While the factory runs,
-    torch's CPU generator is seeded with `seed`; afterwards its state is restored. `deferred`: see
-    `torch_deferred_init`. With a `size_check`, the factory of a large model is called up to three times: see
-    `torch_weight_count`.
+    searched on Python's path, which begins with the current directory under `python -m`.
 
     Raises ModelError if the module or function does not exist, the options do not fit, or the result is not a
     torch.nn.Module. An error inside the factory itself is not changed.
     """
     import torch
 
-    from hpctrain.models.torch_weight_count import checked_model
-    from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init
-
     factory = find_function("model.factory", settings.factory)
     arguments = _arguments(factory, settings, {"input_shape": input_shape, "num_outputs": num_outputs})
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
-        plain = partial(factory, **arguments)
-        make = partial(deferred_init, plain) if deferred else plain
-        model = checked_model(make, plain, size_check) if size_check else make()
+    model = factory(**arguments)
     if not isinstance(model, torch.nn.Module):
         raise ModelError(
             f'model.factory "{settings.factory}" returned a {type(model).__name__}, but must return a torch.nn.Module'

@@ -2,32 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
 from math import prod
 from typing import Any
 
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.nn.loss import Loss
 
 _BYTES = 256
 _MOST_FOR_BYTES = 1024  # a vocabulary of bytes may have special tokens, and be padded
-
-
-def checking_outputs(loss: Loss, num_classes: int | None) -> Loss:
-    """The same loss, which calls `check_outputs` with its first arguments."""
-    is_checked = False
-
-    def function(outputs: Any, targets: torch.Tensor) -> Sequence[Any]:
-        nonlocal is_checked
-        if not is_checked:
-            check_outputs(outputs, targets, num_classes)
-            is_checked = True
-        return loss.function(outputs, targets)
-
-    return replace(loss, function=function)
 
 
 def check_outputs(outputs: Any, targets: torch.Tensor, num_classes: int | None) -> None:

@@ -1,11 +1,10 @@
-"""Creates the model of a job for its data, before ranks divide it."""
+"""Creates the built-in model of a job for its data, before ranks divide it."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -15,7 +14,7 @@ from hpctrain.data.open import OpenedData
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Job
 from hpctrain.layout.slabs import WHOLE
-from hpctrain.models.build import built_in_model, built_in_size, own_module
+from hpctrain.models.build import built_in_model, built_in_size
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.build import build_optimizer
 from hpctrain.parallel.axes import ModelAxes
@@ -26,7 +25,7 @@ from hpctrain.train.engines.engine import TimedEngine
 
 
 def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None, *, sharded: bool = False) -> Blocks:
-    """The whole model. Its weights have no memory yet, except those of a user's own model that ranks will not divide.
+    """The whole model. Its weights have no memory yet.
 
     `size_check`: gets the size of the model before it takes much memory. `sharded`: see `LayerBlocks`.
 
@@ -39,14 +38,6 @@ def create_model(job: Job, data: OpenedData, size_check: SizeCheck | None = None
         "seed": job.run.seed,
         "dtype": job.training.dtype,
     }
-    if settings.factory:
-        import torch
-
-        from hpctrain.parallel.torch_user_module import UserModule
-
-        deferred = sharded or (parallel.pipeline, parallel.tensor) != (1, 1)
-        module = own_module(settings, **sizes, deferred=deferred, size_check=size_check)
-        return UserModule(module, torch.tensor(first_samples(data, 2).inputs), sharded=sharded)
     check_sequences(job, shape)
     if size_check:
         size_check.check(built_in_size(settings, shape, num_outputs))
@@ -68,13 +59,10 @@ class BuiltInWorkload:
     def __init__(self, job: Job, data: OpenedData, group: Group) -> None:
         self.training, self.group, self.train = job.training, group, data.train
         self._data, self._builder = data, engine_builder(job, data, group)
-        self._weights: list[Callable[[], object]] = []
 
     def open_blocks(self, job: Job, axes: ModelAxes | None = None, size_check: SizeCheck | None = None) -> Blocks:
         """Each call creates a new model."""
         model = create_model(job, self._data, size_check)
-        if job.model.factory:
-            self._weights += map(weakref.ref, cast(Any, model).layers_with_weights())
         return split_model(model, axes) if axes else model
 
     def first_samples(self, num_samples: int, blocks: Blocks) -> Batch:
@@ -90,8 +78,8 @@ class BuiltInWorkload:
         return len(build_optimizer(self._builder.optimizer, []).slots)
 
     def release_weights(self) -> Sequence[Callable[[], object]]:
-        """See `Workload`. Layers stand for their parameters, which torch cannot swap if they have weak references."""
-        return self._weights
+        """No code of a user could keep them."""
+        return ()
 
     def refusal(self, job: Job) -> str:
         """The rules of the settings know all reasons."""
@@ -106,8 +94,6 @@ def engine_builder(job: Job, data: OpenedData, world: Group) -> EngineBuilder:
         optimizer=job.optimizer,
         training=job.training,
         loss="adversarial" if job.draws else job.loss,
-        seed=job.run.seed,
-        is_own=bool(job.model.factory),
         samples=data.train,
         world=world,
     )
@@ -115,7 +101,7 @@ def engine_builder(job: Job, data: OpenedData, world: Group) -> EngineBuilder:
 
 def check_sequences(job: Job, sample_shape: tuple[int, ...]) -> None:
     """Raise ModelError if a recurrent model would treat the numeric columns of a table as tokens."""
-    is_recurrent = job.model.kind in ("lstm", "rnn") and not job.model.factory
+    is_recurrent = job.model.kind in ("lstm", "rnn")
     if is_recurrent and len(sample_shape) == 1 and not job.reads_text:
         raise ModelError(
             f"the {job.model.kind} reads sequences, but a sample of this data is a row of {sample_shape[0]} "

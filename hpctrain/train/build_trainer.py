@@ -47,7 +47,7 @@ def build_trainer(job: Job, run: Run, staged: StagedCopies | None = None, own: T
 
     # The data, and the library. Its import takes a different time on each rank, but all fail together.
     staged = staged or StagedCopies()
-    task = _user_task(job, run, staged, own) if job.has_task else BuiltInTask(job, run, staged)
+    task = _job_task(job, run, staged, own)
     data: Any = task.open_data(job, mesh)
     run.startup.end("data")
     _import_library(job, run)
@@ -111,6 +111,10 @@ def workload_alone(job: Job) -> AbstractContextManager[Workload]:
 
         return task_workload_alone(job)
     data = JobData(job.data, job.training, job.predicts, job.sees_images, job.draws).open_alone()
+    if job.model.factory:
+        from hpctrain.train.tasks.torch_factory_job import factory_workload
+
+        return factory_workload(job, data, Group(Solo()))
     return nullcontext(BuiltInWorkload(job, data, Group(Solo())))
 
 
@@ -124,8 +128,14 @@ def _unused_bfloat16(job: Job, engine: Engine) -> list[str]:
     return [f"this processor has {instructions}: larger models train faster with training.precision=bf16_mixed"]
 
 
-def _user_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
+def _job_task(job: Job, run: Run, staged: StagedCopies, own: Task | None) -> JobTask:
+    if not job.has_own_model:
+        return BuiltInTask(job, run, staged)
     _import_library(job, run)
+    if not job.has_task:
+        from hpctrain.train.tasks.torch_factory_job import FactoryJob
+
+        return FactoryJob(job, run, staged)
     from hpctrain.train.tasks.torch_user_task import UserTask
 
     return UserTask(job.model_copy(update={"data": staged.data(job.data)}), run, own)

@@ -109,8 +109,9 @@ OF_WHOLE_JOBS = {  # the files outside job/ that may name `Job`
     "train.torch_private_job",  # every setting may change a step that is replayed
     *("train.build_trainer", "train.build_model", "train.job_task"),  # give each component its sections
     *("train.tasks.built_in_task", "train.tasks.torch_user_task"),  # give each component its sections
+    *("train.tasks.torch_factory_job", "train.tasks.torch_distribute_task"),  # the same
     *("train.preflight", "train.tasks.find_task", "train.forecast.memory_check"),  # check one, and name its settings
-    *("train.forecast.workload", "train.tasks.torch_task_workload", "train.tasks.torch_task_model"),  # create its model
+    *("train.forecast.workload", "train.tasks.torch_task_workload"),  # create its model
     "train.tasks.torch_trained_task",  # creates it again
     *("train.forecast.step_forecast", "costs.strategy_of"),  # forecast one
     *("train.forecast.choose_strategy", "train.forecast.strategy_candidates"),  # choose among several

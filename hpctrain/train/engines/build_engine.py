@@ -15,7 +15,7 @@ import numpy as np
 
 from hpctrain.collectives.group import Group
 from hpctrain.data.dataset import Dataset
-from hpctrain.errors import EnvironmentProblem, ModelError, SettingsError
+from hpctrain.errors import EnvironmentProblem, SettingsError
 from hpctrain.job.describe import nearest
 from hpctrain.job.settings import Optimizer, Training
 from hpctrain.layout.rank_group import RankGroup
@@ -42,8 +42,6 @@ class EngineBuilder:
         device: the setting `run.device`.
         optimizer, training: the sections of the settings.
         loss: the name of the loss that the job asks for, or "auto".
-        seed: of the run.
-        is_own: the model is that of a user, so its outputs are checked.
         samples: the training data.
         world: the ranks, of which those of a node use different GPUs.
     """
@@ -53,8 +51,6 @@ class EngineBuilder:
     optimizer: Optimizer
     training: Training
     loss: str
-    seed: int
-    is_own: bool
     samples: Dataset
     world: Group
 
@@ -66,11 +62,11 @@ class EngineBuilder:
             from hpctrain.torch_support.tracing.torch_deferred_init import move_with_stand_ins
             from hpctrain.torch_support.tracing.torch_initial_state import WithoutInitialState
 
-            _check_rates(self.optimizer, self.training.dtype)
+            check_rates(self.optimizer, self.training.dtype)
             move_with_stand_ins(stage.model, use_torch_device(self.device, self.world))
             leave_compiler_unloaded()
             with WithoutInitialState():
-                optimizer = build_torch_optimizer(self.optimizer, _trained(stage))
+                optimizer = build_torch_optimizer(self.optimizer, stage.model.parameters())
         else:
             optimizer = build_optimizer(self.optimizer, stage.model.named_parameters())
         set_lr_factors(optimizer, self.optimizer.lr_factors, [*stage.model.named_parameters()])
@@ -92,18 +88,13 @@ class EngineBuilder:
     def _torch(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         import torch
 
-        from hpctrain.models.torch_outputs import checking_outputs
         from hpctrain.nn.torch_loss import LOSSES
         from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
         from hpctrain.train.engines.torch_engine import TorchEngine
 
         loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes)
-        if self.is_own and not stage.classes:
-            loss = checking_outputs(loss, self.samples.num_classes)
         inputs = getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
-        return TorchEngine(
-            stage.model, optimizer, loss=loss, seed=self.seed, inputs=inputs, chunks=stage.chunks, domain=stage.domain
-        )
+        return TorchEngine(stage.model, optimizer, loss=loss, inputs=inputs, chunks=stage.chunks, domain=stage.domain)
 
     def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         from hpctrain.nn.loss import LOSSES, split_cross_entropy
@@ -144,7 +135,7 @@ def check_lr_factors(factors: Mapping[str, float], model: Any, ranks: RankGroup)
             )
 
 
-def _check_rates(settings: Optimizer, dtype: str) -> None:
+def check_rates(settings: Optimizer, dtype: str) -> None:
     """Raise SettingsError for factors of the update that the dtype cannot hold, at which torch's optimizers fail."""
     most = float(np.finfo(dtype).max) / 100  # Adam's first step is larger
     largest = {
@@ -155,20 +146,6 @@ def _check_rates(settings: Optimizer, dtype: str) -> None:
     for name, number in largest.items():
         if number > most:
             raise SettingsError(f"{name} is {number:g}, but must be at most {most:.2g} for {dtype} in torch")
-
-
-def _trained(stage: Stage) -> list[Any]:
-    """The parameters that require a gradient. Raises ModelError if a whole model has none; a stage may be frozen."""
-    parameters = [*stage.model.parameters()]
-    trained = [its for its in parameters if its.requires_grad]
-    if not trained and (stage.model in stage.chunks.values() or not parameters):
-        frozen = (
-            f"its {len(parameters)} parameters are frozen (requires_grad=False)"
-            if parameters
-            else "it has no parameters"
-        )
-        raise ModelError(f"the model has nothing to train: {frozen}")
-    return trained
 
 
 def _missing(package: str, error: ImportError) -> str:

@@ -57,7 +57,7 @@ class ClassWeights:
     def __init__(self, weights: Sequence[float], function: Callable[..., Sequence[Any]], classes: int | None) -> None:
         """`classes`: the number of all, if the logits are only those of some."""
         self._weights, self._function, self._classes = np.array(weights, np.float64), function, classes
-        self._scale = 1.0
+        self.scale = 1.0
 
     def begin_step(self, targets: np.ndarray, group: Group | None) -> None:
         """The step divides by the samples, so scale by their mean weight in the batch of the ranks of `group`."""
@@ -65,7 +65,7 @@ class ClassWeights:
         if group is not None:  # whole numbers, so any mesh gets the same bits; ranks of a replica count alike
             group.all_reduce(counts, Op.SUM)
         mean = float((counts / max(counts.sum(), 1) * self._weights).sum())
-        self._scale = 1 / mean if mean else 0.0
+        self.scale = 1 / mean if mean else 0.0
 
     def __call__(self, *arguments: Any) -> Sequence[Any]:
         """The function of the `Loss`."""
@@ -74,7 +74,7 @@ class ClassWeights:
         weights = array_like(logits, np.pad(self._weights, (0, num_spare), constant_values=1.0))
         loss, *gradient, num_right = self._function(*arguments, weights=weights)
         weight = weights[targets].sum() / prod(targets.shape[1:])
-        scaled = [value * self._scale for value in (loss, *gradient)]
+        scaled = [value * self.scale for value in (loss, *gradient)]
         return *scaled, num_right, loss if gradient else loss.detach(), weight
 
 

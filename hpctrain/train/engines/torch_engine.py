@@ -1,4 +1,4 @@
-"""The torch engine: any torch module with any torch optimizer, on the CPU or a GPU."""
+"""The torch engine: a built-in model with a torch optimizer, on the CPU or a GPU."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ class TorchEngine(TorchChunks):
         optimizer: torch.optim.Optimizer,
         *,
         loss: Loss,
-        seed: int,
         inputs: torch.dtype = torch.float32,
         chunks: Mapping[int, torch.nn.Module] | None = None,
         domain: DomainPart = WHOLE,
@@ -47,7 +46,7 @@ class TorchEngine(TorchChunks):
         compute = {
             number: chunk if number else partial(call_with, chunk) for number, chunk in (chunks or {0: model}).items()
         }
-        super().__init__(model.train(), compute, loss, domain)
+        super().__init__(model, compute, loss, domain)
         self.optimizer = optimizer
         self._input_dtype = inputs
         self.class_weights, self._check_targets = loss.class_weights, loss.check_targets
@@ -55,7 +54,6 @@ class TorchEngine(TorchChunks):
         if self._experts:
             self.metrics = *self.metrics, "dropped_tokens"
         self._buffers = BufferSnapshot(model)
-        self._seed = seed
 
     @property
     def device(self) -> str:
@@ -79,20 +77,6 @@ class TorchEngine(TorchChunks):
     def num_weights(self) -> int:
         """Number of trained weights."""
         return sum(parameter.numel() for parameter in self.model.parameters() if parameter.requires_grad)
-
-    def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
-        """Random layers of the user's model except dropout are keyed by their first sample."""
-        if self.model.training:
-            self._seed_other_layers(hash((self._seed, batch.epoch, int(batch.ids[0]))))
-        return super().forward(batch, chunk, inputs)
-
-    def _seed_other_layers(self, seed: int) -> None:
-        """Same as torch.manual_seed, but without the traceback that it saves for each kind of device, which takes 270
-        us.
-        """
-        torch.default_generator.manual_seed(seed)
-        if self._torch_device.type == "cuda":
-            torch.cuda.manual_seed(seed)
 
     def _model_inputs(self, batch: Batch) -> Any:
         def convert(array: Any) -> torch.Tensor:

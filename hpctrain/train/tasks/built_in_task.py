@@ -1,4 +1,4 @@
-"""`BuiltInTask`: a built-in loss on data from files, for a built-in model or that of `model.factory`."""
+"""`BuiltInTask`: a built-in model and a built-in loss, on data from files."""
 
 from __future__ import annotations
 
@@ -32,10 +32,12 @@ from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.run import Run
 from hpctrain.run.saving.model_state import ModelState
 from hpctrain.train.build_model import BuiltInWorkload, create_model, engine_builder, first_samples
 from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.engines.engine import Engine
 from hpctrain.train.forecast.memory_check import agreed_room, size_check
 from hpctrain.train.forecast.pipeline_stages import ModelInChunks, ModelTimings, cut_model, num_accumulated
 from hpctrain.train.forecast.workload import Workload
@@ -87,6 +89,9 @@ class BuiltInTask:
         own, global_size = part.train_loader.full_batch()
         batch = self._run.session.world.ranks.each(lambda: first_samples(cast(OpenedData, part.data), own))
         yield part, replace(batch, global_size=global_size)
+        self._close(part)
+
+    def _close(self, part: TaskOnRank) -> None:
         part.synchronizer.close()
 
     def divide(
@@ -103,6 +108,11 @@ class BuiltInTask:
         workload = BuiltInWorkload(job, data, group)
         cut = _TimedCut(job, workload, model, run.checkpoint.state if run.checkpoint else {}, expected)
         accumulate = num_accumulated(job.training, group.size, len(data.train))
+
+        def optimizer_of(stage: Stage) -> Any:
+            self._choose_memory_format(stage.model, job, data, mesh)
+            return builder.optimizer_of(stage)
+
         stage, synchronizer = parallelize(
             model,
             group,
@@ -111,7 +121,7 @@ class BuiltInTask:
             job.comm,
             seed=job.run.seed,
             choose_cut=cut.choose,
-            optimizer_of=lambda stage: builder.optimizer_of(self._with_memory_format(stage, job, data, mesh)),
+            optimizer_of=optimizer_of,
             read_gradients=False,
             warn=(lambda text: None) if is_trial else run.note,
         )
@@ -126,8 +136,16 @@ class BuiltInTask:
         engine = ranks.each(lambda: builder.engine_of(stage, *synchronizer.optimizers))
         ranks.each(lambda: engine.prepare_backward(1 if run.privacy else plan.num_passes, plan.splits_backward))
 
-        # The loaders of this rank's samples.
-        data, is_remote = data.part(stage.domain), is_url(job.data.path) or is_url(job.data.test_path)
+        state = cut.chunks.state() if cut.chunks else {}
+        part = self._with_loaders(job, data.part(stage.domain), synchronizer, engine, state)
+        return replace(part, expected=cut.forecast, notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [])
+
+    def _with_loaders(
+        self, job: Job, data: OpenedData, synchronizer: Synchronizer, engine: Engine, state: Mapping[str, Any]
+    ) -> TaskOnRank:
+        """`state`: the entries of a checkpoint on the cut of the model."""
+        plan = synchronizer.plan
+        is_remote = is_url(job.data.path) or is_url(job.data.test_path)
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         loader = partial(
             Loader,
@@ -150,17 +168,11 @@ class BuiltInTask:
             model_name=job.model.factory or job.model.kind,
             numbers=f"{job.training.dtype}, {job.model.engine}",
             model_state=model_state,
-            state={
-                **model_state.layout(),
-                **(cut.chunks.state() if cut.chunks else {}),
-                "preparation": to_state(data.preparation),
-            },
-            expected=cut.forecast,
-            notes=[f"the model is cut into {cut.chunks}"] if cut.chunks else [],
+            state={**model_state.layout(), **state, "preparation": to_state(data.preparation)},
             retries=self._retries if is_remote else None,
         )
 
-    def _with_memory_format(self, stage: Stage, job: Job, data: OpenedData, mesh: Mesh) -> Stage:
+    def _choose_memory_format(self, module: Any, job: Job, data: OpenedData, mesh: Mesh) -> None:
         if job.model.engine == "torch" and self._run.device.type == "cpu" and not job.privacy.is_on:
             import torch
 
@@ -168,9 +180,8 @@ class BuiltInTask:
 
             shape, generator = (TRIAL_SAMPLES, *data.train.sample_shape), torch.Generator().manual_seed(0)
             choose_memory_format(
-                stage.model, lambda: torch.rand(shape, generator=generator), job.training, job.parallel, mesh
+                module, lambda: torch.rand(shape, generator=generator), job.training, job.parallel, mesh
             )
-        return stage
 
 
 @dataclass

@@ -34,7 +34,7 @@ def _checksum_of_some(samples: TaskSamples) -> int:
     """Only tensors count, because texts may be paths."""
     total = 0
     for number in np.linspace(0, len(samples) - 1, _NUM_SAMPLES, dtype=np.int64):
-        for tensor in tensors_in(samples.batch(np.array([number]), 1).targets):
+        for tensor in tensors_in(samples.batch(np.array([number]), 1).collated):
             # The last bits of computed values may depend on the processor.
             rounded = tensor.to(torch.bfloat16) if tensor.is_floating_point() else tensor
             total = checksum(rounded, total)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
 from operator import add
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
 import numpy as np
@@ -31,26 +31,41 @@ from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.task import Task, overrides
-from hpctrain.train.tasks.torch_task_draws import KeyedByLayer, SeededDraws
-from hpctrain.train.tasks.torch_task_samples import TaskBatch
+from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
+from hpctrain.train.tasks.torch_task_samples import CollatedBatch
 from hpctrain.train.tasks.torch_terms import LossTerms
+
+if TYPE_CHECKING:
+    from hpctrain.costs.mesh_step import MeshStep
+
+
+@dataclass(frozen=True)
+class TaskModel:
+    """The distributed model of a task.
+
+    Attributes:
+        optimizer, base_lr: see `optimizer_of`.
+        prepare: moves a batch to the device.
+        expected: the forecast of a step, if there is one.
+    """
+
+    module: torch.nn.Module
+    optimizer: Any
+    base_lr: float
+    synchronizer: Synchronizer
+    terms: LossTerms
+    prepare: Callable[[Any], Any]
+    expected: MeshStep | None
 
 
 class TaskEngine(LoopChunks):
     """Implements `Engine`."""
 
-    def __init__(
-        self,
-        task: Task,
-        module: torch.nn.Module,
-        synchronizer: Synchronizer,
-        terms: LossTerms,
-        *,
-        seed: int,
-        prepare: Callable[[Any], Any],
-        has_own_schedule: bool,
-    ) -> None:
-        """`prepare`: moves a batch to the device. `has_own_schedule`: a scheduler sets the learning rates."""
+    _stage_draws = DrawsByLayer
+
+    def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
+        """`has_own_schedule`: a scheduler sets the learning rates."""
+        module, synchronizer, terms = model.module, model.synchronizer, model.terms
         layers, stage = synchronizer.layers, synchronizer.stage
         self._has_step = overrides(task, "step")
         whole = partial(task.step if self._has_step else call_with, module)
@@ -62,12 +77,12 @@ class TaskEngine(LoopChunks):
         self.module, self.optimizer = module, synchronizer.optimizers
         self._current = SeededDraws(0, 0)
         self._task, self._synchronizer, self._terms = task, synchronizer, terms
-        self._seed, self._prepare, self._has_own_schedule = seed, prepare, has_own_schedule
+        self._seed, self._prepare, self._has_own_schedule = seed, model.prepare, has_own_schedule
         self.terms = terms.terms  # of the loss: less is better
         self._factors = [1.0] * len(terms.terms)
         self._buffers = BufferSnapshot(self.model)
         self._seeded: dict[int, SeededDraws] = {}  # by the id of the passes of this batch
-        self._prepared: dict[int, Batch] = {}  # the same, by that of its micro-batches
+        self._prepared: dict[int, CollatedBatch] = {}  # the same, by that of its micro-batches
 
     @property
     def device(self) -> str:
@@ -76,7 +91,7 @@ class TaskEngine(LoopChunks):
 
     @cached_property
     def _draws(self) -> KeyedDraws | None:
-        return KeyedByLayer(self._stage.chunks, self._torch_device) if self._stage else None
+        return KeyedByLayer(self._stage.chunks, self._torch_device, self._stage_draws) if self._stage else None
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Each with its weights."""
@@ -88,7 +103,7 @@ class TaskEngine(LoopChunks):
         synchronizer, plan, stage = self._synchronizer, self._synchronizer.plan, self._stage
         self._seeded, self._prepared = {}, {}
         if not synchronizer.privacy:  # a private step may divide them further
-            self._prepared = {id(part): self._with_inputs(part) for part in micro_batches if len(part)}
+            self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in micro_batches if len(part)}
         if trains:
             synchronizer.before_batch()
             self._factors = self._factors_of([*self._prepared.values()], micro_batches[0].global_size)
@@ -104,35 +119,43 @@ class TaskEngine(LoopChunks):
         if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
             stage.repay()
 
-    def _factors_of(self, parts: Sequence[Batch], global_size: int) -> list[Any]:
+    def _factors_of(self, parts: Sequence[CollatedBatch], global_size: int) -> list[Any]:
         """The step divides by the samples of the global batch, so a term needs their number over its weight."""
         plan, num_terms = self._synchronizer.plan, len(self._terms.terms)
         if not self._terms.has_weights or self._synchronizer.privacy:  # a sample must not scale the others
             return [1.0] * num_terms
-        rows = ([len(part), *self._terms.weights(part.targets, len(part))[:num_terms]] for part in parts)
+        rows = ([len(part), *self._terms.weights(part.collated, len(part))[:num_terms]] for part in parts)
         sums: Sequence[Any] = [reduce(add, column) for column in zip([0.0] * (num_terms + 1), *rows, strict=True)]
         if plan.execution_mode.together:  # else the own samples stand for all; ranks of a replica count alike
             sums = sums_over_ranks(plan.world, sums, self._torch_device)
         return [_per_weight(sums[0], weight) for weight in sums[1:]]
 
-    def _with_inputs(self, batch: Batch) -> Batch:
+    def _collated(self, batch: Batch) -> CollatedBatch:
+        return cast(CollatedBatch, batch)
+
+    def _with_inputs(self, batch: CollatedBatch) -> CollatedBatch:
         self._seed_generators(batch, 0)
-        data = self._prepare(batch.targets)
-        return replace(batch, inputs=data if self._has_step else self._task.inputs(data), targets=data)
+        data = self._prepare(batch.collated)
+        return replace(batch, inputs=data if self._has_step else self._task.inputs(data), collated=data)
 
     def _seed_generators(self, batch: Batch, purpose: int) -> int:
         """The same on all ranks of a replica, and in a continued run."""
-        seed = hash((self._seed, batch.epoch, int(batch.ids[0]), purpose)) % 2**62
+        return self._use_seed(hash((self._seed, batch.epoch, int(batch.ids[0]), purpose)) % 2**62)
+
+    def _draws_of_pass(self, batch: Batch) -> SeededDraws:
+        return SeededDraws(batch.epoch, self._seed_generators(batch, 1))
+
+    def _use_seed(self, seed: int) -> int:
         for name in ("torch", "cuda") if self._torch_device.type == "cuda" else ("torch",):
             seed_generator(name, seed)
         return seed
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """With `Task.step`, its result is that of the pass."""
-        batch = self._prepared.get(id(batch)) or self._with_inputs(batch)
+        batch = self._prepared.get(id(batch)) or self._with_inputs(_cloned(self._collated(batch)))
         if self._stage:
             return super().forward(batch, chunk, inputs)
-        self._current = SeededDraws(batch.epoch, self._seed_generators(batch, 1))
+        self._current = self._draws_of_pass(batch)
         with torch.enable_grad() if self._has_step else nullcontext():
             made = super().forward(batch, chunk, inputs)
         self._seeded[id(made)] = self._current
@@ -149,9 +172,9 @@ class TaskEngine(LoopChunks):
             self._current = self._seeded[id(forward_pass)]
         return super()._backward(forward_pass, gradient, run)
 
-    def _some_samples(self, batch: TaskBatch, own: slice) -> Any:
+    def _some_samples(self, batch: CollatedBatch, own: slice) -> Any:
         """Collated again, for what cannot be sliced. Tensors keep the padding and the random numbers of the batch."""
-        again, whole = self._prepare(batch.of(own).targets), tensors_in(batch.targets)
+        again, whole = self._prepare(batch.of(own).collated), tensors_in(batch.collated)
 
         def choose(tensor: torch.Tensor) -> torch.Tensor:
             of_all = next(whole, tensor)
@@ -162,13 +185,13 @@ class TaskEngine(LoopChunks):
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """On the domain axis, each rank has the outputs of some of the samples."""
-        batch, outputs = cast(TaskBatch, forward_pass.batch), forward_pass.result
+        batch, outputs = cast(CollatedBatch, forward_pass.batch), forward_pass.result
         own = self._domain.samples(len(batch))
         if own.start == own.stop:  # other ranks wait for this one in the backward pass
             with plain():
                 forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
             return [0.0] * len(self.metrics)
-        data = batch.targets if own == slice(0, len(batch)) else self._some_samples(batch, own)
+        data = batch.collated if own == slice(0, len(batch)) else self._some_samples(batch, own)
         self._seed_generators(batch, 2)
         with self._in_loss():
             loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
@@ -207,6 +230,7 @@ def evaluation_mode(module: torch.nn.Module) -> Iterator[None]:
     try:
         yield
     finally:
+        module.train(modes[0][1])  # a layer may undo there what its eval() has done, such as merging weights
         for layer, was_training in modes:
             layer.training = was_training
 
@@ -230,6 +254,11 @@ def on_device(batch: Any, device: torch.device, *, in_float64: bool) -> Any:
         return value if device.type == "cpu" else value.to(device)
 
     return map_arrays(batch, prepare, lambda x: hasattr(x, "to") and not isinstance(x, tuple | list | Mapping))
+
+
+def _cloned(batch: CollatedBatch) -> CollatedBatch:
+    """The task may change a batch in place, and placeholders and the samples of private steps are computed again."""
+    return replace(batch, collated=map_arrays(batch.collated, lambda x: x.clone(), lambda x: hasattr(x, "clone")))
 
 
 def _per_weight(num_samples: Any, weight: Any) -> Any:

@@ -12,7 +12,7 @@ import torch
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.errors import ModelError
-from hpctrain.job.settings import Job, Optimizer
+from hpctrain.job.settings import Optimizer, Parallel
 from hpctrain.models.model_size import SizeCheck
 from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
@@ -29,7 +29,9 @@ from hpctrain.torch_support.tracing.torch_deferred_init import (
 )
 from hpctrain.torch_support.tracing.torch_initial_state import WithoutInitialState
 from hpctrain.torch_support.tracing.torch_pytree import call_with
+from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
+from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
 from hpctrain.train.tasks.torch_terms import LossTerms
 
@@ -42,35 +44,49 @@ def seeded(seed: int, make: Callable[[], Any]) -> Any:
 
 
 def create_module(
-    task: Task, job: Job, device: torch.device, *, deferred: bool, size_check: SizeCheck | None = None
+    task: Task, seed: int, dtype: str, device: torch.device, *, deferred: bool, size_check: SizeCheck | None = None
 ) -> torch.nn.Module:
     """The whole model in training mode. `deferred`: if possible, its large weights get no memory yet.
 
     `size_check`: see `torch_weight_count`.
     """
-    in_float64 = job.training.dtype == "float64"
+    in_float64 = dtype == "float64"
     own = getattr(task, "deferred_model", None)  # of a task that reads its weights from files
     can_wait = deferred and not (own and in_float64)
     make = (own or partial(deferred_init, task.model)) if can_wait else task.model
-    module = seeded(job.run.seed, partial(checked_model, make, own or task.model, size_check) if size_check else make)
+    module = seeded(seed, partial(checked_model, make, own or task.model, size_check) if size_check else make)
     if not isinstance(module, torch.nn.Module):
         raise ModelError(f"model() of the task {type(task).__name__} returned a {type(module).__name__}, not a module")
     if not any(parameter.requires_grad for parameter in module.parameters()):
-        raise ModelError(f"the model of the task {type(task).__name__} has nothing to train: it is frozen, or empty")
-    replace_dropout(module, job.run.seed)
+        raise ModelError("the model has nothing to train: it is frozen (requires_grad=False), or has no parameters")
+    replace_dropout(module, seed)
     mark_tables(module)
     if can_wait and device.type != "cpu":
         allow_moves(module)
         module.to(device)
-    if can_wait and in_float64:
-        stand_in(module, torch.float64)
-    if in_float64 or not can_wait:
-        module.to(device, torch.float64 if in_float64 else None)
-    return module if module.training else module.train()  # as from_pretrained() returns it
+    # A task chooses the dtype of its inputs, and a factory gets that of the job.
+    floats = {tensor.dtype for tensor in (*module.parameters(), *module.buffers()) if tensor.is_floating_point()}
+    if in_float64 or (isinstance(task, FactoryTask) and floats != {torch.float32}):
+        stand_in(module, getattr(torch, dtype))
+        module.to(device, getattr(torch, dtype))
+    elif not can_wait:
+        module.to(device)
+    return _in_training_mode(module)
+
+
+def _in_training_mode(module: torch.nn.Module) -> torch.nn.Module:
+    """Layers in evaluation mode stay so, unless the whole model is in it, as from_pretrained() returns it."""
+    frozen = [layer for layer in module.modules() if module.training and not layer.training]
+    module.train()  # the user may have overridden it, to keep layers frozen
+    for layer in frozen:
+        layer.training = False
+    return module
 
 
 def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
     """Compute two samples with the whole model: every rank then knows the terms, or raises the same ModelError."""
+    if isinstance(task, FactoryTask):
+        return task.terms  # they are known, and a pass might change the model
     has_step = overrides(task, "step")
     dense = DenseStandIns() if without_memory(module) else nullcontext()
     with (
@@ -84,16 +100,17 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
         return LossTerms(task, upcast(outputs), example, 2)
 
 
-def checked_inputs(task: Task, example: Any, job: Job) -> Any:
+def checked_inputs(task: Task, example: Any, parallel: Parallel) -> Any:
     """Those with which a division of the model is checked. `domain` needs all positions, and `tensor` does not."""
     inputs, shortened = task.inputs(example), getattr(task, "shortened", None)
-    return shortened(inputs) if shortened and job.parallel.tensor != 1 and job.parallel.domain == 1 else inputs
+    return shortened(inputs) if shortened and parallel.tensor != 1 and parallel.domain == 1 else inputs
 
 
-def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer) -> tuple[Any, float]:
+def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer, dtype: str) -> tuple[Any, float]:
     """One or several, and the learning rate that the schedule scales; each group has its factor of that."""
     optimizer = task.optimizer(module)
     if optimizer is None:
+        check_rates(settings, dtype)
         trained = [weights for weights in module.parameters() if weights.requires_grad]
         with standing_in(module), WithoutInitialState():  # the implementation depends on their device
             optimizer = build_torch_optimizer(settings, trained)

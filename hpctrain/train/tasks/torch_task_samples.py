@@ -7,15 +7,29 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import tee
-from typing import Any, Self
+from operator import itemgetter
+from typing import Any, Protocol, Self
 
 import numpy as np
 
+from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace, Loader
 from hpctrain.data.order import Indices
 from hpctrain.layout.blocks import blocks
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
+from hpctrain.train.forecast.workload import SampleSizes
+
+
+class FirstSamples(SampleSizes, Protocol):
+    """The training data of a task, as far as checks and forecasts read them."""
+
+    @property
+    def example(self) -> CollatedBatch:
+        """Two samples."""
+
+    def first(self, num_samples: int) -> CollatedBatch:
+        """The first samples, which are repeated if there are too few."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +53,7 @@ class TaskSamples:
     def batch(self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0) -> TaskBatch:
         """Read these samples now, as one micro-batch."""
         (data,) = self.reader.read_here(SampleRequest([ids], epoch)) if len(ids) else (None,)
-        return TaskBatch(None, data, ids, global_size, epoch, index, samples=self)
+        return TaskBatch(None, None, ids, global_size, epoch, index, samples=self, collated=data)
 
     def first(self, num_samples: int) -> TaskBatch:
         """The first samples, which are repeated if there are too few."""
@@ -52,11 +66,30 @@ class TaskSamples:
 
 
 @dataclass(frozen=True, kw_only=True)
-class TaskBatch(Batch):
-    """Its `targets` are the result of the task's `collate`; `inputs` are set just before the forward pass.
+class CollatedBatch(Batch):
+    """The batch of a task has no `targets`, and its `inputs` are set just before the forward pass.
 
     Attributes:
-        parts: if it has been read as several micro-batches, these; it then has no `targets`.
+        collated: what the methods of the task get as the batch.
+    """
+
+    collated: Any = None
+
+    def split(self, parts: int) -> list[Batch]:
+        """See `Batch`."""
+        return [self.of(cut) for cut in blocks(len(self), parts)]
+
+    def of(self, cut: slice) -> CollatedBatch:
+        """Some of its samples."""
+        return replace(self, ids=self.ids[cut], collated=map_arrays(self.collated, itemgetter(cut)))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskBatch(CollatedBatch):
+    """A batch from the task's `collate`, which may be of any type, and so cannot be sliced.
+
+    Attributes:
+        parts: if it has been read as several micro-batches, these; nothing is then `collated`.
     """
 
     samples: TaskSamples
@@ -71,7 +104,7 @@ class TaskBatch(Batch):
         """Samples are read again for another division than that of the loader."""
         if parts == self.num_parts:
             return [*self.parts] or [self]
-        return [self.of(cut) for cut in blocks(len(self), parts)]
+        return super().split(parts)
 
     def of(self, cut: slice) -> TaskBatch:
         """Some of its samples, which are read again."""
@@ -108,7 +141,9 @@ class TaskLoader(Loader):
             for place, collated in zip(current, results, strict=True):
                 data, common = iter(collated), (place.global_size, place.epoch, place.index)
                 parts = [
-                    TaskBatch(None, next(data) if len(ids) else None, ids, *common, samples=self._samples)
+                    TaskBatch(
+                        None, None, ids, *common, samples=self._samples, collated=next(data) if len(ids) else None
+                    )
                     for ids in self._parts_of(place)
                 ]
                 yield TaskBatch(None, None, place.ids, *common, samples=self._samples, parts=parts)

@@ -36,6 +36,7 @@ from hpctrain.parallel.pipeline.torch_passes import TorchPass
 from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.precision import Precision
+from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
@@ -57,7 +58,7 @@ from hpctrain.train.tasks.torch_task_model import (
     seeded,
     try_out,
 )
-from hpctrain.train.tasks.torch_task_samples import TaskBatch, TaskSamples
+from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
 
@@ -71,10 +72,10 @@ _COPIED = (random.Random, np.random.Generator, np.random.RandomState, torch.Gene
 
 
 @contextmanager
-def task_workload(task: Task, job: Job, samples: TaskSamples, group: Group) -> Iterator[TaskWorkload]:
+def task_workload(task: Task, job: Job, samples: FirstSamples, group: Group) -> Iterator[TaskWorkload]:
     """Context after which the task, its model and the random generators are as before."""
     with freeing_everything(), generators_kept(), trial_task(task) as other, ExitStack() as undo:
-        if not isinstance(samples, TaskStream):
+        if isinstance(samples, TaskSamples) and not isinstance(samples, TaskStream):
             _ = samples.example  # which is kept for training
             undo.enter_context(dataset_generators_kept(samples.reader.dataset))
         workload = TaskWorkload(other, job, samples, group, undo)
@@ -135,7 +136,7 @@ def _trial_copy(task: Task) -> Task:
 class TaskWorkload:
     """Implements `Workload`. It calls `model()` once, and cuts that module again for each engine."""
 
-    def __init__(self, task: Task, job: Job, samples: TaskSamples, group: Group, undo: ExitStack) -> None:
+    def __init__(self, task: Task, job: Job, samples: FirstSamples, group: Group, undo: ExitStack) -> None:
         """`undo`: gets what restores the module, which `model()` may return again."""
         self.training, self.group, self.train = job.training, group, samples
         self._task, self._job, self._undo = task, job, undo
@@ -147,8 +148,10 @@ class TaskWorkload:
         """On the CPU, so that a GPU only needs room for the blocks that are timed."""
         job, task = self._job, self._task
         is_divided = (job.parallel.pipeline, job.parallel.tensor) != (1, 1)
-        module = create_module(task, job, _CPU, deferred=is_divided, size_check=self._size_check)
-        terms = try_out(task, module, self._prepare(self.train.example.targets, _CPU))
+        module = create_module(
+            task, job.run.seed, job.training.dtype, _CPU, deferred=is_divided, size_check=self._size_check
+        )
+        terms = try_out(task, module, self._prepare(self.train.example.collated, _CPU))
         self._undo.enter_context(standing_in(module))
         lent = _LentModule(module, terms, self._undo.enter_context(unchanged(module)))
         self._undo.callback(lent.restore)
@@ -161,8 +164,8 @@ class TaskWorkload:
         """See `Workload`."""
         self._size_check = size_check
         self._model.restore()
-        example = self._prepare(self.train.example.targets, _CPU)
-        inputs = () if overrides(self._task, "step") else checked_inputs(self._task, example, job)
+        example = self._prepare(self.train.example.collated, _CPU)
+        inputs = () if overrides(self._task, "step") else checked_inputs(self._task, example, job.parallel)
         sixteen_bits = Precision(self.training.precision).sixteen_bits
         dtype = getattr(torch, sixteen_bits) if sixteen_bits else None
         blocks = _TaskBlocks(self._model, inputs, job, partial(self._model.lend, device=self._device, dtype=dtype))
@@ -177,7 +180,7 @@ class TaskWorkload:
         stage = cast(_TaskStage, build())
         if self.training.checkpoint_activations:
             checkpoint_activations(stage)
-        optimizers = one_or_more(optimizer_of(self._task, stage.module, self._job.optimizer)[0])
+        optimizers = one_or_more(optimizer_of(self._task, stage.module, self._job.optimizer, self.training.dtype)[0])
         keep_own(optimizers, stage.model)
         allocate_initial_state(optimizers)
         prepare = partial(self._prepare, device=self._device)
@@ -206,7 +209,7 @@ class TaskWorkload:
     @cached_property
     def _why_not_sharded(self) -> str:
         module = self._model.module
-        return why_not_sharded(module, optimizer_of(self._task, module, self._job.optimizer)[0])
+        return why_not_sharded(module, optimizer_of(self._task, module, self._job.optimizer, self.training.dtype)[0])
 
 
 class _LentModule:
@@ -306,12 +309,9 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
     ) -> None:
         module, self._has_step = stage.module, overrides(task, "step")
         is_cut = stage.model is not module
-        # Its `train()` would also wake layers that the task has frozen.
-        modes = [(layer, layer.training) for layer in module.modules()]
         loss = Loss(lambda *_: (), terms.names)
-        TorchEngine.__init__(self, stage.model, cast(Any, optimizers), loss=loss, seed=0, domain=stage.domain)
-        for layer, is_training in modes:
-            layer.training = is_training
+        TorchEngine.__init__(self, stage.model, cast(Any, optimizers), loss=loss, domain=stage.domain)
+        self._classes = stage.classes
         self._chunks = stage.chunks
         if is_cut and all(isinstance(chunk, ModuleChunk) for chunk in stage.chunks.values()):
             self._stage = LoopStage(module, stage, stage.earlier, in_halves=False)
@@ -335,15 +335,13 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         if not self._stage:
             TorchEngine._key_dropout(self, batch, ids)
 
-    def _seed_other_layers(self, seed: int) -> None:
-        """The numbers do not matter."""
-
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """The outputs of the model may be anything: the result of the pass is one of their tensors."""
         if not self._given or self._given[0] is not batch:
-            data = self._prepare(batch.targets)
+            batch = cast(CollatedBatch, batch)
+            data = self._prepare(batch.collated)
             given = data if self._has_step else self._narrowed(self._task.inputs(data))
-            self._given = batch, replace(batch, inputs=given, targets=data)
+            self._given = batch, replace(batch, inputs=given, collated=data)
         with self._blaming_the_cut():
             made = super().forward(self._given[1], chunk, inputs)
         if chunk == self._last:
@@ -355,9 +353,11 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
 
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """With the metrics."""
-        batch, outputs, self._outputs = cast(TaskBatch, forward_pass.batch), self._outputs, None
+        batch, outputs, self._outputs = cast(CollatedBatch, forward_pass.batch), self._outputs, None
+        if self._classes and torch.is_tensor(outputs):  # as in training
+            outputs = SplitLogits.of(outputs, self._classes)
         own = self._domain.samples(len(batch))
-        data = batch.targets if own == slice(0, len(batch)) else self._prepare(batch.of(own).targets)
+        data = batch.collated if own == slice(0, len(batch)) else self._prepare(batch.of(own).collated)
         with self._blaming_the_cut():
             loss, *others = self._terms.sums(
                 upcast(outputs), data, own.stop - own.start, [1.0] * len(self._terms.terms)
@@ -380,8 +380,7 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
             if not self._is_cut or isinstance(error, HpctrainError) or is_out_of_memory(error):
                 raise
             raise ModelError(
-                f"the model of the task {type(self._task).__name__} cannot be cut into stages, because it then raises "
-                f"{type(error).__name__}: {error}"
+                f"the model cannot be cut into stages, because it then raises {type(error).__name__}: {error}"
             ) from error
 
     def zero_grad(self) -> None:

@@ -18,28 +18,22 @@ from hpctrain.data.order import num_batches
 from hpctrain.errors import DataError, ModelError
 from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
-from hpctrain.models.model_size import SizeCheck
 from hpctrain.optim.learning_rate import learning_rate
-from hpctrain.parallel.distribute import close, distribute_with
+from hpctrain.parallel.distribute import close
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
-from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
-from hpctrain.torch_support.tracing.torch_pytree import is_tensor
-from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
-from hpctrain.train.engines.torch_compile import compile_in_place
-from hpctrain.train.forecast.memory_check import agreed_room, size_check
-from hpctrain.train.forecast.pipeline_stages import num_accumulated
 from hpctrain.train.forecast.workload import Workload
 from hpctrain.train.job_task import TaskOnRank
 from hpctrain.train.task import Callback, Task, overrides
 from hpctrain.train.tasks.find_task import check_methods, create_task
+from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
-from hpctrain.train.tasks.torch_task_engine import TaskEngine, on_device
-from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_engine import TaskEngine
+from hpctrain.train.tasks.torch_task_model import optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 from hpctrain.train.weights_origin import pretrained_of, read_origin
@@ -55,7 +49,7 @@ class UserTask:
         """`task`: default: that of `task.factory`."""
         self._run, self._ranks, self._data = run, run.session.world.ranks, None
         self._returns_model = task is not None  # to the script that has called `fit`
-        self._device = self._ranks.each(lambda: run.device)
+        self._ranks.each(lambda: run.device)  # before the task allocates on a GPU
         saved = read_origin(run, job.training.initial_weights, pretrained_of) if job.task.kind else None
         create = partial(create_task, job, self._ranks, saved, is_resumed=run.checkpoint is not None)
         self._task = self._ranks.each(lambda: task or seeded(run.seed, create))
@@ -103,32 +97,14 @@ class UserTask:
     ) -> TaskOnRank:
         """Also loads the model, the optimizers and the callbacks, if the run is continued."""
         run, task, ranks = self._run, self._task, self._ranks
-        prepare = partial(on_device, device=self._device, in_float64=job.training.dtype == "float64")
-        is_divided = mesh.axes["pipeline"] * mesh.axes["tensor"] > 1
-        fits = size_check(job, data.train, mesh, agreed_room(job.parallel, run.world))
-        if expected is None and job.run.forecast:
-            expected = self._forecast(job, data, fits)
-        deferred = is_divided or job.parallel.shard == "parameters"
-        module = ranks.each(lambda: create_module(task, job, self._device, deferred=deferred, size_check=fits))
-        if mesh.axes["tensor"] > 1:
-            ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
-        example = ranks.each(lambda: prepare(data.train.example.targets))
-        terms = ranks.each(lambda: try_out(task, module, example))
-        optimizer, base_lr = ranks.each(lambda: optimizer_of(task, module, job.optimizer))
-        ranks.each(lambda: self._choose_memory_format(module, optimizer, example, job, mesh))
-        check_lr_factors(job.optimizer.lr_factors, module, ranks)
-        inputs = ranks.each(lambda: checked_inputs(task, example, job) if is_divided or mesh.axes["domain"] > 1 else ())
-        accumulate = num_accumulated(job.training, run.world.size, len(data.train))
-        synchronizer = distribute_with(
-            module,
-            optimizer,
-            run.world,
-            (job.parallel, job.training.model_copy(update={"accumulate": accumulate}), job.comm, run.seed),
-            example_inputs=(inputs,) if is_tensor(inputs) else inputs,
-            warn=(lambda text: None) if is_trial else run.note,
-        )
-        if job.training.compile:
-            ranks.each(lambda: compile_in_place([module]))
+
+        def optimizer_for(module: torch.nn.Module, example: Any) -> tuple[Any, float]:
+            optimizer, base_lr = optimizer_of(task, module, job.optimizer, job.training.dtype)
+            self._choose_memory_format(module, optimizer, example, job, mesh)
+            return optimizer, base_lr
+
+        model = distribute_task(task, job, run, data.train, optimizer_for, expected, is_trial=is_trial)
+        module, optimizer, synchronizer = model.module, model.optimizer, model.synchronizer
         plan = synchronizer.plan
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         total_steps = job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
@@ -149,19 +125,11 @@ class UserTask:
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             num_micro_batches=plan.accumulation.num_micro_batches,
         )
-        of_settings = partial(learning_rate, job.schedule, base_lr, num_replicas=plan.num_replicas)
+        of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
         first = one_or_more(optimizer)[0]
         return TaskOnRank(
             synchronizer=synchronizer,
-            engine=TaskEngine(
-                task,
-                module,
-                synchronizer,
-                terms,
-                seed=run.seed,
-                prepare=prepare,
-                has_own_schedule=scheduler is not None,
-            ),
+            engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=scheduler is not None),
             data=data,
             train_loader=_train_loader(loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
@@ -169,7 +137,7 @@ class UserTask:
             model_name=f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",
             state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
-            expected=expected,
+            expected=model.expected,
             callbacks=callbacks,
         )
 
@@ -186,13 +154,6 @@ class UserTask:
                     try_out(copy(task), module, example)
             except Exception:  # its loss or metrics need the usual format
                 set_memory_format(module, torch.contiguous_format)
-
-    def _forecast(self, job: Job, data: TaskData, fits: SizeCheck) -> MeshStep:
-        """Of a step, with the cut that `distribute` will choose."""
-        from hpctrain.train.forecast.step_forecast import forecast_on_rank_0
-
-        with self.workload(job, data) as workload:
-            return forecast_on_rank_0(job, workload, fits)
 
     def _track(self, module: Any, optimizer: Any, callbacks: Sequence[Callback], *, keeps_options: bool) -> None:
         """`keeps_options`: those of the optimizers are the ones of this start, which may have other settings."""

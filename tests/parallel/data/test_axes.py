@@ -77,7 +77,7 @@ def make_engine(library: str, seed: int) -> Engine:
         )
     module = build_torch(model, **sizes)
     stepper = build_torch_optimizer(optimizer, module.parameters())
-    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=seed)
+    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"])
 
 
 def weights_of(engine: Engine) -> dict[str, np.ndarray]:

@@ -69,9 +69,7 @@ def make_engine(library: str, model: Model, axes: Any = None) -> Any:
         blocks = split_model(built_in_model(model, **sizes), split)
         stage = blocks.build()
         torch_optimizer = build_torch_optimizer(settings, stage.model.parameters())
-        return TorchEngine(
-            stage.model, torch_optimizer, loss=torch_loss.LOSSES[loss], seed=3, domain=stage.domain
-        ), blocks
+        return TorchEngine(stage.model, torch_optimizer, loss=torch_loss.LOSSES[loss], domain=stage.domain), blocks
     xp = import_module(library)
     blocks = split_model(built_in_model(model, xp, **sizes), split)
     stage = blocks.build()

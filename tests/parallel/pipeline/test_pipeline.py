@@ -57,7 +57,7 @@ def make_engine(library: str, placement: Placement, stage: int, model: Model, dt
         stepper = build_optimizer(optimizer, own.model.named_parameters())
         return NnEngine(own.model, stepper, xp, loss=nn_loss.LOSSES["cross_entropy"], chunks=own.chunks)
     stepper = build_torch_optimizer(optimizer, own.model.parameters())
-    return TorchEngine(own.model, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=3, chunks=own.chunks)
+    return TorchEngine(own.model, stepper, loss=torch_loss.LOSSES["cross_entropy"], chunks=own.chunks)
 
 
 def train(

@@ -37,9 +37,7 @@ def make_engine(library: str, kind: str) -> Engine:
             layers, build_optimizer(SGD, layers.named_parameters()), np, loss=nn_loss.LOSSES["cross_entropy"]
         )
     module = build_torch(settings, **sizes)
-    return TorchEngine(
-        module, build_torch_optimizer(SGD, module.parameters()), loss=torch_loss.LOSSES["cross_entropy"], seed=0
-    )
+    return TorchEngine(module, build_torch_optimizer(SGD, module.parameters()), loss=torch_loss.LOSSES["cross_entropy"])
 
 
 def draw_batch(kind: str, step: int, rank: int, number: int) -> Batch:
@@ -96,9 +94,7 @@ def test_the_smallest_weights_get_the_gradients_of_all_passes(apart: Group) -> N
     for shard in ("none", "gradients"):
         torch.manual_seed(0)
         module = torch.nn.Sequential(torch.nn.Linear(6, 6, bias=False), torch.nn.Linear(6, 5, bias=False)).double()
-        engine = TorchEngine(
-            module, torch.optim.SGD(module.parameters()), loss=torch_loss.LOSSES["cross_entropy"], seed=0
-        )
+        engine = TorchEngine(module, torch.optim.SGD(module.parameters()), loss=torch_loss.LOSSES["cross_entropy"])
         options = {"shard": shard, "read_gradients": False, "accumulate_batches": NUM_PASSES}
         hpctrain.distribute(module, engine.optimizer, group=apart, **options)
         engine.prepare_backward(NUM_PASSES, in_halves=True)

@@ -108,7 +108,7 @@ def train(
         own = blocks.build(chunks_of(settings, mesh, group.rank, len(blocks.names)))
         stepper = build_torch_optimizer(optimizer, own.model.parameters())
         loss = build_loss("cross_entropy", training, torch_loss.LOSSES, split_cross_entropy, own.classes)
-        engine = TorchEngine(own.model, stepper, loss=loss, seed=3, chunks=own.chunks)
+        engine = TorchEngine(own.model, stepper, loss=loss, chunks=own.chunks)
     else:
         xp = import_module(library)
         blocks = split_model(

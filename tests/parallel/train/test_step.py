@@ -93,7 +93,7 @@ def job_step(group: Group, engine: Engine, inputs: Any, targets: Any, shard: str
 def test_a_job_takes_any_nest_and_any_loss(group: Group, nest: str, convert: Any, shard: str) -> None:
     model = Net()
     loss = Loss(lambda outputs, targets: (weighted(outputs, targets), targets["weights"][0].sum()), ("loss", "weight"))
-    engine = TorchEngine(model, torch.optim.SGD(model.parameters()), loss=loss, seed=0)
+    engine = TorchEngine(model, torch.optim.SGD(model.parameters()), loss=loss)
     inputs, targets = samples(nest, slice(group.rank, None, group.size), convert)
     sums, synchronizer = job_step(group, engine, inputs, targets, shard)
     synchronizer.close()

@@ -25,6 +25,7 @@ from hpctrain.nn.loss import LOSSES, Loss, cross_entropy
 from hpctrain.parallel.state import WholeState
 from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, StepRecord
 from hpctrain.run.votes import Votes
+from hpctrain.torch_support.torch_part import plain
 from hpctrain.train import balance
 from hpctrain.train.balance import RankTimes
 from hpctrain.train.engines import nn_engine
@@ -294,7 +295,8 @@ def test_a_model_of_ones_own_says_how_its_layers_are_shared_out(world: World, re
     in_stages = ["parallel.pipeline=2", "parallel.cut=[4]"] if world.group.size % 4 == 0 else []
     trainer, _ = run(world, repository, tmp_path, *job, f"parallel.tensor={size}", *in_stages)
     if trainer.plan.placement.num_stages == 1 or not trainer.plan.axes["pipeline"].rank:
-        assert trainer.engine.model.get_submodule("1").weight.shape[0] in (24 // size, 24 // size + 1)
+        with plain():
+            assert trainer.engine.model.get_submodule("1").weight.shape[0] in (24 // size, 24 // size + 1)
     for name, value in trainer.final.items():
         assert value == pytest.approx(serial.final[name], rel=1e-11), name
     found = SavedState.of(world.group, trainer.synchronizer).values

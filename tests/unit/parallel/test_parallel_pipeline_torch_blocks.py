@@ -50,7 +50,7 @@ def make(module: torch.nn.Module) -> torch.nn.Module:
 
 def engine_of(stage: Stage) -> TorchEngine:
     optimizer = torch.optim.SGD(stage.model.parameters(), lr=0.1)
-    return TorchEngine(stage.model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], seed=0, chunks=stage.chunks)
+    return TorchEngine(stage.model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], chunks=stage.chunks)
 
 
 def train(stages: list[Stage]) -> tuple[float, dict[str, np.ndarray]]:

@@ -36,7 +36,7 @@ def make_engine(library: str, kind: str, is_cut: bool, dropout: float = 0.3) -> 
         stepper = build_optimizer(Optimizer(name="sgd"), stage.model.named_parameters())
         return NnEngine(stage.model, stepper, np, loss=nn_loss.LOSSES["cross_entropy"], chunks=stage.chunks)
     torch_stepper = build_torch_optimizer(Optimizer(name="sgd"), stage.model.parameters())
-    return TorchEngine(stage.model, torch_stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=1, chunks=stage.chunks)
+    return TorchEngine(stage.model, torch_stepper, loss=torch_loss.LOSSES["cross_entropy"], chunks=stage.chunks)
 
 
 def micro_batches(kind: str) -> list[Batch]:
@@ -112,9 +112,7 @@ def test_a_chunk_may_begin_with_tokens() -> None:
     """Which have no gradient; a message of their shape goes back all the same."""
     model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Embedding(5, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    engine = TorchEngine(
-        model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], seed=0, chunks={0: model[:1], 1: model[1:]}
-    )
+    engine = TorchEngine(model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], chunks={0: model[:1], 1: model[1:]})
     batch = Batch(np.ones((2, 4), np.int64), np.zeros((2, 4), np.int64), np.arange(2), 2, 0, 0)
     first = engine.forward(batch)
     second = engine.forward(batch, 1, first.outputs)

@@ -37,7 +37,7 @@ def make_engine(library: str, kind: str) -> Engine:
     if library == "torch, activations computed again":
         recompute_activations(module)
     stepper = build_torch_optimizer(optimizer, module.parameters())
-    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"], seed=1)
+    return TorchEngine(module, stepper, loss=torch_loss.LOSSES["cross_entropy"])
 
 
 def micro_batches(kind: str, number: int) -> list[Batch]:

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any
 
 import pytest
+import torch
 
 from hpctrain.errors import DataError, MemoryShortage
 from hpctrain.job.load import load_job
@@ -19,6 +20,8 @@ from hpctrain.train.build_trainer import workload_alone
 from hpctrain.train.forecast.memory_check import explained, why_too_large
 from hpctrain.train.forecast.size_forecast import least_memory
 from hpctrain.train.free_memory import Room
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.torch_task_model import create_module
 
 TEXT = "data.source=text data.context=8 model.width=8 data.path=" + __file__
 KINDS = [
@@ -145,8 +148,10 @@ def layers(width: int, depth: int, needs_values: bool = False) -> Any:
 
 def created(options: str, size_check: SizeCheck | None, deferred: bool = False) -> Any:
     CALLS.clear()
-    settings = load_job(None, [f"model.factory={__name__}:layers", f"model.options={{{options}}}"]).model
-    return call_factory(settings, input_shape=(1,), num_outputs=1, seed=1, deferred=deferred, size_check=size_check)
+    job = load_job(None, [f"model.factory={__name__}:layers", f"model.options={{{options}}}"])
+    task = Task()
+    task.model = lambda: call_factory(job.model, input_shape=(1,), num_outputs=1)
+    return create_module(task, 1, "float32", torch.device("cpu"), deferred=deferred, size_check=size_check)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,82 @@
+"""Creates and distributes the module of a user: that of a `hpctrain.Task`, or that of `model.factory`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from hpctrain.job.settings import Job
+from hpctrain.parallel.distribute import distribute_with
+from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.torch_user_module import required_placements
+from hpctrain.run.run import Run
+from hpctrain.torch_support.tracing.torch_pytree import is_tensor
+from hpctrain.train.engines.build_engine import check_lr_factors
+from hpctrain.train.engines.torch_compile import compile_in_place
+from hpctrain.train.forecast.memory_check import agreed_room, size_check
+from hpctrain.train.forecast.pipeline_stages import num_accumulated
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.torch_task_engine import TaskModel, on_device
+from hpctrain.train.tasks.torch_task_model import checked_inputs, create_module, try_out
+from hpctrain.train.tasks.torch_task_samples import FirstSamples
+
+if TYPE_CHECKING:
+    from hpctrain.costs.mesh_step import MeshStep
+
+
+def distribute_task(
+    task: Task,
+    job: Job,
+    run: Run,
+    samples: FirstSamples,
+    optimizer_for: Callable[[torch.nn.Module, Any], tuple[Any, float]],
+    expected: MeshStep | None,
+    *,
+    is_trial: bool,
+) -> TaskModel:
+    """All ranks; raises InputError on all.
+
+    `optimizer_for`: gets the whole module and an example batch, chooses the memory format, and returns the result of
+    `optimizer_of`. `expected`: see `JobTask.divide`.
+    """
+    ranks = run.session.world.ranks
+    mesh = Plan.fit(job.parallel, run.world.size)
+    device = ranks.each(lambda: run.device)
+    prepare = partial(on_device, device=device, in_float64=job.training.dtype == "float64")
+    is_divided = mesh.axes["pipeline"] * mesh.axes["tensor"] > 1
+    fits = size_check(job, samples, mesh, agreed_room(job.parallel, run.world))
+    if expected is None and job.run.forecast:
+        from hpctrain.train.forecast.step_forecast import forecast_on_rank_0
+        from hpctrain.train.tasks.torch_task_workload import task_workload
+
+        ranks.each(lambda: samples.example)  # all fail together
+        with task_workload(task, job, samples, run.world) as workload:
+            expected = forecast_on_rank_0(job, workload, fits)
+    deferred = is_divided or job.parallel.shard == "parameters"
+    module = ranks.each(
+        lambda: create_module(task, job.run.seed, job.training.dtype, device, deferred=deferred, size_check=fits)
+    )
+    if mesh.axes["tensor"] > 1:
+        ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
+    example = ranks.each(lambda: prepare(samples.example.collated))
+    terms = ranks.each(lambda: try_out(task, module, example))
+    optimizer, base_lr = ranks.each(lambda: optimizer_for(module, example))
+    check_lr_factors(job.optimizer.lr_factors, module, ranks)
+    inputs = ranks.each(
+        lambda: checked_inputs(task, example, job.parallel) if is_divided or mesh.axes["domain"] > 1 else ()
+    )
+    accumulate = num_accumulated(job.training, run.world.size, len(samples))
+    synchronizer = distribute_with(
+        module,
+        optimizer,
+        run.world,
+        (job.parallel, job.training.model_copy(update={"accumulate": accumulate}), job.comm, run.seed),
+        example_inputs=(inputs,) if is_tensor(inputs) else inputs,
+        warn=(lambda text: None) if is_trial else run.note,
+    )
+    if job.training.compile:
+        ranks.each(lambda: compile_in_place([module]))
+    return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected)

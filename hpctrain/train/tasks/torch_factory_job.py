@@ -1,0 +1,74 @@
+"""`FactoryJob`: the module of `model.factory` is trained as that of a task, on the data of a built-in job."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.collectives.group import Group
+from hpctrain.data.open import OpenedData
+from hpctrain.job.settings import Job
+from hpctrain.layout.mesh import Mesh
+from hpctrain.parallel.distribute import close
+from hpctrain.parallel.plan import schedule_of
+from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
+from hpctrain.train.forecast.workload import Workload
+from hpctrain.train.job_task import TaskOnRank
+from hpctrain.train.tasks.built_in_task import BuiltInTask
+from hpctrain.train.tasks.torch_distribute_task import distribute_task
+from hpctrain.train.tasks.torch_factory_task import FactoryEngine, FactoryTask
+from hpctrain.train.tasks.torch_task_model import optimizer_of
+
+if TYPE_CHECKING:
+    from hpctrain.costs.mesh_step import MeshStep
+
+
+def factory_workload(job: Job, data: OpenedData, group: Group) -> AbstractContextManager[Workload]:
+    """Context in which forecasts may time the model."""
+    from hpctrain.train.tasks.torch_task_workload import task_workload
+
+    leave_compiler_unloaded()
+    task = FactoryTask(job.model, job.training, job.loss, data)
+    return task_workload(task, job, task, group)
+
+
+class FactoryJob(BuiltInTask):
+    """Implements `JobTask`. Its data, loaders and checkpoints are those of its base."""
+
+    def workload(self, job: Job, data: OpenedData) -> AbstractContextManager[Workload]:
+        """See `JobTask`."""
+        return self._run.session.world.ranks.each(lambda: factory_workload(job, data, self._run.world))
+
+    def _close(self, part: TaskOnRank) -> None:
+        close(part.engine.module)
+
+    def divide(
+        self, job: Job, data: OpenedData, mesh: Mesh, expected: MeshStep | None, *, is_trial: bool = False
+    ) -> TaskOnRank:
+        """See `JobTask`."""
+        run, ranks = self._run, self._run.session.world.ranks
+        task = ranks.each(lambda: FactoryTask(job.model, job.training, job.loss, data))
+        job, state = self._with_saved_cut(job, mesh.axes["pipeline"])
+        leave_compiler_unloaded()
+
+        def optimizer_for(module: Any, _: Any) -> tuple[Any, float]:
+            self._choose_memory_format(module, job, data, mesh)
+            return optimizer_of(task, module, job.optimizer, job.training.dtype)
+
+        model = distribute_task(task, job, run, task, optimizer_for, expected, is_trial=is_trial)
+        engine = FactoryEngine(task, model, seed=job.run.seed)
+        if not (model.synchronizer.stage or run.privacy):  # micro-batches are added as in built-in models
+            ranks.each(lambda: engine.prepare_backward(model.synchronizer.plan.num_passes, in_halves=False))
+        return replace(self._with_loaders(job, data, model.synchronizer, engine, state), expected=model.expected)
+
+    def _with_saved_cut(self, job: Job, num_stages: int) -> tuple[Job, Mapping[str, Any]]:
+        """Version 0.1 chose the cut by timing. Its runs keep it, because the state of single ranks depends on it."""
+        checkpoint = self._run.checkpoint
+        ends = checkpoint.state.get("chunk_ends", ()) if checkpoint else ()
+        num_chunks = schedule_of(job.parallel, num_stages, num_stages).placement.num_chunks
+        if job.parallel.cut != "auto" or len(ends) != num_chunks:
+            return job, {}
+        parallel = job.parallel.model_copy(update={"cut": ends[:-1]})
+        return job.model_copy(update={"parallel": parallel}), {"chunk_ends": ends}

@@ -1,0 +1,117 @@
+"""`FactoryTask`: the task that `model.factory` stands for, with a built-in loss on data from files."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+
+from hpctrain.arrays.nest import map_arrays
+from hpctrain.data.batch import Batch
+from hpctrain.data.dataset import Dataset
+from hpctrain.data.open import OpenedData
+from hpctrain.job.settings import Model, Training
+from hpctrain.models.factory import call_factory
+from hpctrain.models.torch_outputs import check_outputs
+from hpctrain.nn.torch_loss import LOSSES
+from hpctrain.parallel.step import MetricSums
+from hpctrain.train.build_model import first_samples
+from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported
+from hpctrain.train.task import Task
+from hpctrain.train.tasks.torch_task_draws import FactoryDraws, FactoryStageDraws
+from hpctrain.train.tasks.torch_task_engine import TaskEngine, TaskModel
+from hpctrain.train.tasks.torch_task_samples import CollatedBatch
+from hpctrain.train.tasks.torch_terms import LossTerms
+
+
+class FactoryTask(Task):
+    """Its batches are (inputs, targets). It also implements `FirstSamples`."""
+
+    def __new__(cls, *_: Any) -> FactoryTask:
+        """Its arguments need no description, which would read the data."""
+        return object.__new__(cls)
+
+    def __init__(self, settings: Model, training: Training, loss: str, data: OpenedData) -> None:
+        """Raises SettingsError if the loss does not fit the data."""
+        self._settings = settings
+        self._data = data
+        self.sample_shape = data.train.sample_shape
+        self.num_outputs = data.train.num_outputs
+        self.terms = BuiltInTerms(loss, training, data.train)
+
+    def model(self) -> torch.nn.Module:
+        """The result of the factory."""
+        return call_factory(self._settings, input_shape=self.sample_shape, num_outputs=self.num_outputs)
+
+    def __len__(self) -> int:
+        return len(self._data.train)
+
+    def first(self, num_samples: int) -> CollatedBatch:
+        """See `first_samples`."""
+        return _as_tensors(first_samples(self._data, num_samples), copies=True)
+
+    @cached_property
+    def example(self) -> CollatedBatch:
+        """Two samples."""
+        return self.first(2)
+
+
+class BuiltInTerms(LossTerms):
+    """A built-in loss, which sums over the samples itself."""
+
+    def __init__(self, wanted: str, settings: Training, samples: Dataset) -> None:
+        self._build = partial(build_loss, choose_loss(wanted, settings, samples), settings, LOSSES, _split_loss)
+        self._num_classes = samples.num_classes
+        self._is_checked = False
+        self.loss = self._build(None)
+        self.names, self.terms, self.has_weights = (*self.loss.metrics,), [], False
+
+    def sums(self, outputs: Any, batch: Any, num_samples: int, factors: Sequence[Any]) -> list[Any]:
+        """Raises ModelError if the outputs do not fit the targets."""
+        loss, targets = self.loss, batch[1]
+        if isinstance(outputs, torch.Tensor) and hasattr(outputs, "classes"):  # `SplitLogits`
+            logits: Any = outputs
+            loss, outputs = self._build(logits.classes), logits.plain()
+            if loss.class_weights:
+                loss.class_weights.scale = self.loss.class_weights.scale
+        elif not self._is_checked:
+            check_outputs(outputs, targets, self._num_classes)
+            self._is_checked = True
+        return [*loss.function(outputs, targets)]
+
+    def means(self, sums: Mapping[str, float], num_samples: int) -> dict[str, float]:
+        """The means over samples."""
+        return reported(MetricSums(sums, num_samples).means())
+
+
+class FactoryEngine(TaskEngine):
+    """It takes batches of arrays. See `torch_task_draws` for its random numbers."""
+
+    _stage_draws = FactoryStageDraws
+
+    def __init__(self, task: FactoryTask, model: TaskModel, *, seed: int) -> None:
+        super().__init__(task, model, seed=seed)
+        self.class_weights = task.terms.loss.class_weights
+        self._check_targets = task.terms.loss.check_targets
+
+    def _collated(self, batch: Batch) -> CollatedBatch:
+        self._check_targets(batch.targets)
+        return _as_tensors(batch, copies=self._torch_device.type == "cpu")
+
+    def _draws_of_pass(self, batch: Batch) -> FactoryDraws:
+        return FactoryDraws(batch.epoch, self._use_seed(hash((self._seed, batch.epoch, int(batch.ids[0]))) % 2**64))
+
+
+def _as_tensors(batch: Batch, *, copies: bool) -> CollatedBatch:
+    """Copies are aligned: the address of an array can change the last bits of a product."""
+    tensors = map_arrays((batch.inputs, batch.targets), torch.tensor if copies else torch.as_tensor)
+    place = batch.ids, batch.global_size, batch.epoch, batch.index
+    return CollatedBatch(None, None, *place, collated=tensors, is_placeholder=batch.is_placeholder)
+
+
+def _split_loss(*arguments: Any, **options: Any) -> Sequence[Any]:
+    from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+
+    return split_cross_entropy(*arguments, **options)
