@@ -1,4 +1,4 @@
-"""A user's torch module as a `DivisibleModel`: in a job, from `model.factory`, and in the user's own loop.
+"""A user's torch module as a `DivisibleModel`: in a job, and in the user's own loop.
 
 Its structure is unknown, so each way to divide it is tried with example inputs, and compared with one process.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import copy as shallow_copy
-from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
 from math import prod
@@ -30,7 +29,7 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
 from hpctrain.parallel.domain.torch_split_check import checked_split
 from hpctrain.parallel.domain.torch_split_samples import SplitSamples
-from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks, ModuleBlocks, lists_blocks
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
 from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
 from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
 from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
@@ -64,33 +63,32 @@ def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, La
     return placements
 
 
-class UserModule:
-    """Implements `Blocks`."""
+class LoopModule:
+    """Implements `DivisibleModel`, for a module that has its optimizers already, and that the user's code may call.
 
-    _is_in_loop = False  # whether the user's code gets its outputs
+    Attributes:
+        stage: in a pipeline, from `build` on.
+    """
+
+    stage: LoopStage | None = None
 
     def __init__(
         self,
         module: torch.nn.Module,
-        example_inputs: Any = (),
-        placements: Mapping[str, LayerPlacement] | None = None,
-        *,
-        sharded: bool = False,
+        example_inputs: Any,
+        placements: Mapping[str, LayerPlacement] | None,
+        optimizers: Sequence[torch.optim.Optimizer],
+        settings: Parallel,
+        seed: int,
     ) -> None:
-        """`example_inputs`: see `torch_pytree.call_with`. `placements`: default: those that the module defines.
-
-        `sharded`: `build` leaves weights without memory to the buckets, which fill and shard one after the other.
-        """
-        self._sharded = sharded
+        """`example_inputs`: see `torch_pytree.call_with`. `placements`: None for those that the module defines."""
+        check_trained(module)
+        self._optimizers, self._settings, self._seed = optimizers, settings, seed
         self._module, self._inputs, self._placements = module, example_inputs, placements
         self._axes = ModelAxes()
         self._layers: PlacedLayers | None = None
         self._samples: SplitSamples | None = None
         self.notes = why_whole(module)
-
-    def layers_with_weights(self) -> list[torch.nn.Module]:
-        """The modules that have parameters of their own."""
-        return [layer for layer in self._module.modules() if layer._parameters]
 
     def split_samples(self, axes: ModelAxes) -> None:
         """`check_split` finds their rows, because these also pass through split layers."""
@@ -142,18 +140,30 @@ class UserModule:
                 return None
             with standing_in(self._module):
                 placements, degree = self._placements or {}, self._axes.tensor.size
-                return check(self._module, placements, self._inputs, degree, in_loop=self._is_in_loop)
+                return check(self._module, placements, self._inputs, degree, in_loop=True)
         finally:
             if world:
                 world.comm.idle_barrier()
 
     def _guarding(self, axes: ModelAxes) -> Mapping[str, Group]:
-        """The groups whose ranks compare their samples in each pass: none, because the trainer's loader chose them."""
-        return {}
+        """The groups whose ranks compare their samples in each pass."""
+        return {axis: axes.groups[axis] for axis in ("domain", "tensor")}
 
     @cached_property
     def _blocks(self) -> ModuleBlocks:
-        return ModuleBlocks(self._module)
+        """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
+        module = self._module
+        convert_dropout(module, self._seed)
+        if lists_blocks(module):
+            return ModuleBlocks(module)
+        if not len(self._inputs):
+            raise ModelError(
+                f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
+                "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
+                "return [self.embedding, *self.layers, self.head]"
+            )
+        with standing_in(module), trial_passes():
+            return in_trial(lambda: ForwardBlocks(module, self._inputs))
 
     @property
     def _is_one_block(self) -> bool:
@@ -195,19 +205,11 @@ class UserModule:
         return [sum(held.get(parameter, 0) for parameter in block.parameters()) for block in blocks]
 
     def check_blocks(self, *, same_bits: bool) -> None:
-        """See `ModuleBlocks.check`."""
-        check_trained(self._module)
-        self._blocks.check(self._inputs, same_bits=same_bits)
-
-    def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
-        """Uses the module itself, and reduces its parameters to those of this rank."""
-        if self._leaves_to_buckets(chunks):
-            stand_in(self._module)
-            return self._cut(None)
-        return self._split(self._cut(chunks), chunks)
-
-    def _leaves_to_buckets(self, chunks: Mapping[int, range] | None) -> bool:
-        return self._sharded and chunks is None and not (self._layers or self._samples)
+        """Blocks that were found by a pass have been checked in it."""
+        given = [*tensors_in(self._inputs)]
+        if lists_blocks(self._module) and len(given) == 1:
+            with standing_in(self._module), trial_passes():
+                in_trial(lambda: self._blocks.check(given[0], same_bits=same_bits))
 
     def free_others(self, stage: Stage) -> None:
         """Unless the user's code refers to them."""
@@ -216,15 +218,6 @@ class UserModule:
             self._module = stage.model
             del self._blocks
             keep_freed_memory()  # each micro-batch allocates the same sizes
-
-    def build_copy(self, chunks: Mapping[int, range] | None, note: Note) -> Stage:
-        """Before `build`."""
-        if not (self._layers or self._samples):
-            return deepcopy(self._cut(chunks))
-        stage = self._split_copy(note).build(chunks)
-        for parameter in stage.model.parameters():
-            parameter.data = parameter.data.clone()
-        return stage
 
     def _split_copy(self, note: Note) -> Self:
         """With a module of its own, whose layers or samples are split without communication."""
@@ -259,56 +252,6 @@ class UserModule:
             samples.keep(stage, chunks, self.names)
         return replace(stage, chunks=samples.chunks, domain=samples.part) if samples else stage
 
-
-class LoopModule(UserModule):
-    """A module in the user's own loop, which has its optimizers already, and whose code will call it.
-
-    Attributes:
-        stage: in a pipeline, from `build` on.
-    """
-
-    stage: LoopStage | None = None
-    _is_in_loop = True
-
-    def __init__(
-        self,
-        module: torch.nn.Module,
-        example_inputs: Any,
-        placements: Mapping[str, LayerPlacement] | None,
-        optimizers: Sequence[torch.optim.Optimizer],
-        settings: Parallel,
-        seed: int,
-    ) -> None:
-        check_trained(module)
-        super().__init__(module, example_inputs, placements, sharded=settings.shard == "parameters")
-        self._optimizers, self._settings, self._seed = optimizers, settings, seed
-
-    def _guarding(self, axes: ModelAxes) -> Mapping[str, Group]:
-        return {axis: axes.groups[axis] for axis in ("domain", "tensor")}
-
-    @cached_property
-    def _blocks(self) -> ModuleBlocks:
-        """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
-        module = self._module
-        convert_dropout(module, self._seed)
-        if lists_blocks(module):
-            return LoopBlocks(module)
-        if not len(self._inputs):
-            raise ModelError(
-                f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
-                "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
-                "return [self.embedding, *self.layers, self.head]"
-            )
-        with standing_in(module), trial_passes():
-            return in_trial(lambda: ForwardBlocks(module, self._inputs))
-
-    def check_blocks(self, *, same_bits: bool) -> None:
-        """Blocks that were found by a pass have been checked in it."""
-        given = [*tensors_in(self._inputs)]
-        if lists_blocks(self._module) and len(given) == 1:
-            with standing_in(self._module), trial_passes():
-                in_trial(lambda: self._blocks.check(given[0], same_bits=same_bits))
-
     def choose_cut(self, num_chunks: int) -> Sequence[range] | None:
         """As `parallel.cut` says; for "auto", with about the same work in each chunk, estimated without a pass."""
         if num_chunks == 1:
@@ -320,10 +263,11 @@ class LoopModule(UserModule):
         return chunk_ranges(len(blocks.names), starts, num_chunks)
 
     def build(self, chunks: Mapping[int, range] | None = None) -> Stage:
-        """Also reduces the optimizers."""
+        """Uses the module itself, and reduces it and its optimizers to the parameters of this rank."""
         repeat_initial_state(self._optimizers)
-        if self._leaves_to_buckets(chunks):
-            return super().build()
+        if self._settings.shard == "parameters" and chunks is None and not (self._layers or self._samples):
+            stand_in(self._module)  # the buckets fill and shard one weight after the other
+            return self._cut(None)
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)

@@ -29,7 +29,6 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     refuse_changing,
     refuse_random,
     refuse_statistics,
-    refuse_unkeyed,
     set_mode,
     tolerating_errors,
 )
@@ -47,7 +46,8 @@ class ModuleBlocks:
     """The blocks of an existing module.
 
     The blocks of a torch.nn.Sequential are its children. Any other module has a method `pipeline_blocks()`, which
-    returns a list of its submodules that together, called in order, compute the same as its `forward`.
+    returns a list of its submodules that together, called in order, compute the same as its `forward`. Parameters
+    that are in no block, such as those of a loss, are on the last stage.
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
@@ -106,16 +106,9 @@ class ModuleBlocks:
         if listing is not None:
             paths = {its: path for path, its in module.named_modules()}
             blocks = [(paths.get(block, ""), block) for block in listing()]
-        elif lists_blocks(module):
+        else:
             prefix = "" if uncompiled(module) is module else "_orig_mod."
             blocks = [(prefix + name, module.get_submodule(prefix + name)) for name in uncompiled(module)._modules]
-        else:
-            raise ModelError(
-                f"a {type(module).__name__} does not define where it can be cut into stages: make it a "
-                "torch.nn.Sequential, or add a method that lists the modules that forward() calls in order, such "
-                "as def pipeline_blocks(self): return [self.embedding, *self.layers, self.head]. The model of a "
-                "hpctrain.Task does not need this"
-            )
         self._check(blocks)
         return blocks
 
@@ -127,24 +120,8 @@ class ModuleBlocks:
                     f"block {number} of {kind}.pipeline_blocks() is a {type(block).__name__}, but must be a submodule "
                     f"of the {kind}: create it as an attribute in __init__"
                 )
-        self._check_listed(blocks)
-        self._check_norms(blocks)
-
-    def _check_norms(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
-        """A job calls `train()` of the module in one process, and that of the blocks in stages."""
-        norms = batch_norms(self._module)
-        for trained in ([self._module], [block for _, block in blocks]) if norms else ():
-            with unchanged(self._module):
-                for module in trained:
-                    module.train()
-                refuse_statistics(norms, "override train() of the layer or of its block")
-
-    def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
-        for name in self._unlisted(blocks):
-            raise ModelError(
-                f'{type(self._module).__name__}.pipeline_blocks() lists no block that contains "{name}", so it would '
-                "not be trained"
-            )
+        # Each step checks the modes of the others, which the loop sets.
+        refuse_statistics({name: norm for name, norm in batch_norms(self._module).items() if norm.running_mean is None})
 
     def _unlisted(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> Mapping[str, torch.nn.Parameter]:
         listed = {parameter for _, block in blocks for parameter in block.parameters()}
@@ -214,15 +191,13 @@ class ModuleBlocks:
                     key_dropout(block, 0, np.arange(len(inputs))[its])
                     given[number] = compute(inputs[its], given[number].clone())
             expected = [each_tensor(outputs, itemgetter(sample)) for sample in samples]
-            return not torch.equal(inputs[0], inputs[-1]) and are_alike(given, expected) and self._may_return(outputs)
+            return not torch.equal(inputs[0], inputs[-1]) and are_alike(given, expected)
         return False
 
     def _alone(self, index: int) -> Callable[[Any, Any], Any]:
         """Computes a block as a stage would, from the inputs of the module and the activations before it."""
-        return lambda _, x: self._blocks[index][1](x)
-
-    def _may_return(self, outputs: Any) -> bool:
-        return isinstance(outputs, torch.Tensor)
+        chunk = self._chunk(range(index, index + 1))
+        return lambda inputs, x: (chunk.begin_pass(inputs), chunk(x))[1]  # type: ignore[func-returns-value]
 
     def _is_right(self, number: int, x: torch.Tensor, expected: torch.Tensor) -> bool:
         """Whether this block, computed separately, returns the expected activations."""
@@ -264,8 +239,7 @@ class ModuleBlocks:
         for number, chunk in made.items():
             own_modules = [module for _, block in parts[number] for module in block.modules()]
             own_names = {module: names[module] for module in own_modules if module in names}
-            refuse_unkeyed(chunk, own_names)
-            repeated = chunk.assign(own_modules) if isinstance(chunk, ModuleChunk) else ()
+            repeated = chunk.assign(own_modules)
             refuse_changing(chunk, own_names | {module: names[module] for module in self._around}, repeated)
         # All names in the whole module: of several names the first counts, which may be in no block, or in others.
         own_blocks = [block for part in parts.values() for _, block in part]
@@ -279,44 +253,15 @@ class ModuleBlocks:
         model = _with_names([*named, *buffers, *((path, module) for path, module in in_order if module in own)])
         return Stage(model, made)
 
-    def _chunk(self, numbers: range) -> torch.nn.Module:
+    def _chunk(self, numbers: range) -> ModuleChunk:
         """A module that computes these blocks, from one tensor to the next."""
-        return torch.nn.Sequential(*(self._blocks[number][1] for number in numbers))
+        return ListedChunk(self._module, numbers, next(iter(self._unlisted(self._blocks)), ""))
 
     def _buffers_of_none(self) -> Iterable[tuple[str, torch.Tensor]]:
         """Buffers in the module's state that belong to no block."""
         listed = {buffer for _, block in self._blocks for buffer in block.buffers()}
         saved = self._module.state_dict(keep_vars=True)
         return [(name, its) for name, its in self._module.named_buffers() if its not in listed and name in saved]
-
-    def free_others(self, stage: torch.nn.Module) -> Sequence[torch.Tensor]:
-        """Does nothing: a stage does not refer to the whole module, so the other blocks are freed with it."""
-        return ()
-
-
-class LoopBlocks(ModuleBlocks):
-    """The blocks of a module that remains in use as a whole: chunks call it, and so may the user's loop.
-
-    Parameters that are in no block, such as those of a loss, are on the last stage.
-    """
-
-    def _check_listed(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
-        """`ListedChunk` checks that `forward` does not need other parameters."""
-
-    def _check_norms(self, blocks: Sequence[tuple[str, torch.nn.Module]]) -> None:
-        """Each step checks their modes, which the loop sets."""
-        refuse_statistics({name: norm for name, norm in batch_norms(self._module).items() if norm.running_mean is None})
-
-    def _chunk(self, numbers: range) -> torch.nn.Module:
-        return ListedChunk(self._module, numbers, next(iter(self._unlisted(self._blocks)), ""))
-
-    def _alone(self, index: int) -> Callable[[Any, Any], Any]:
-        chunk = self._chunk(range(index, index + 1))
-        assert isinstance(chunk, ModuleChunk)
-        return lambda inputs, x: (chunk.begin_pass(inputs), chunk(x))[1]  # type: ignore[func-returns-value]
-
-    def _may_return(self, outputs: Any) -> bool:
-        return True
 
     def _not_computed(self) -> Iterable[torch.nn.Module]:
         """The modules that only their own stage computes."""

@@ -25,7 +25,7 @@ import torch
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
-from hpctrain.parallel.pipeline.torch_blocks import LoopBlocks
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
 from hpctrain.parallel.pipeline.torch_other_stages import filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
@@ -41,7 +41,7 @@ from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, 
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
-class ForwardBlocks(LoopBlocks):
+class ForwardBlocks(ModuleBlocks):
     """The blocks of an existing module that does not list them."""
 
     @returning_freed_memory()
@@ -96,7 +96,7 @@ class ForwardBlocks(LoopBlocks):
         self._check(blocks)
         return blocks
 
-    def _chunk(self, numbers: range) -> torch.nn.Module:
+    def _chunk(self, numbers: range) -> ForwardChunk:
         return ForwardChunk(self._layers, numbers)
 
     def try_out(self, chunks: Mapping[int, torch.nn.Module], numbers: Mapping[int, range]) -> None:

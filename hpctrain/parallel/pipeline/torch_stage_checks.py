@@ -24,22 +24,13 @@ from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
 
-def refuse_unkeyed(chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str]) -> None:
-    """Make each forward pass raise ModelError if a layer uses torch's own random generators.
-
-    `names`: of the modules in `chunk`, as in the whole model. In a user's own loop `torch_keyed_draws` keys them.
-    """
-    if not isinstance(chunk, ModuleChunk):
-        _watch(chunk, lambda inputs: refuse_random(names, partial(chunk.forward, *inputs), inputs))
-
-
 def refuse_changing(
     chunk: torch.nn.Module, names: Mapping[torch.nn.Module, str], allowed: Sequence[torch.Tensor]
 ) -> None:
     """Make training passes raise ModelError if each pass changes a buffer that is not `allowed` to change.
 
     Buffers that are created in the first pass and then stay unchanged, such as a table of positions, are allowed.
-    `names`: as above.
+    `names`: of the modules in `chunk`, as in the whole model.
     """
     before: list[tuple[torch.nn.Module, str, torch.Tensor, int]] = []
     exempt = {*map(id, allowed)}
@@ -131,11 +122,11 @@ def batch_norms(module: torch.nn.Module) -> Mapping[str, _NormBase]:
     }
 
 
-def refuse_statistics(norms: Mapping[str, _NormBase], how: str = "call its eval() after each train()") -> None:
-    """Raise ModelError if one of these `batch_norms` would compute statistics. `how`: to keep it in evaluation mode."""
+def refuse_statistics(norms: Mapping[str, _NormBase]) -> None:
+    """Raise ModelError if one of these `batch_norms` would compute statistics."""
     for name, layer in norms.items():
         if layer.training or layer.running_mean is None:
-            frozen = f", or keep it in evaluation mode: {how}"
+            frozen = ", or keep it in evaluation mode: call its eval() after each train()"
             raise ModelError(
                 f'the layer "{name}" ({type(layer).__name__}) normalises over the samples of a micro-batch, so a '
                 "pipeline would not give the result of one rank: use GroupNorm or LayerNorm instead"

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import gc
-import weakref
 from collections.abc import Callable
 from itertools import pairwise
 
 import numpy as np
 import pytest
 import torch
+from support.user_modules import ModuleAlone
 
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
@@ -18,7 +17,6 @@ from hpctrain.nn import torch_loss
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.train.engines.torch_engine import TorchEngine
 
 BATCH = Batch(np.random.default_rng(0).random((4, 6)), np.array([0, 2, 1, 1]), np.arange(4), 4, 0, 0)
@@ -49,6 +47,9 @@ def make(module: torch.nn.Module) -> torch.nn.Module:
 
 
 def engine_of(stage: Stage) -> TorchEngine:
+    for chunk in stage.chunks.values():
+        if chunk is not stage.model:
+            chunk.begin_pass(torch.tensor(BATCH.inputs))
     optimizer = torch.optim.SGD(stage.model.parameters(), lr=0.1)
     return TorchEngine(stage.model, optimizer, loss=torch_loss.LOSSES["cross_entropy"], chunks=stage.chunks)
 
@@ -127,16 +128,16 @@ def with_complex_activations() -> torch.nn.Module:
     ],
 )
 def test_its_stages_give_its_loss_and_gradients(make_module: Callable[[], torch.nn.Module], begins: list[int]) -> None:
-    def blocks() -> UserModule:
+    def module() -> torch.nn.Module:
         """As on a rank of its own: of a module of its own."""
         torch.manual_seed(0)
-        return UserModule(make(make_module()))
+        return make(make_module())
 
     def stage(number: int) -> Stage:
-        its = blocks()
-        return its.build({number: range(begins[number], [*begins[1:], len(its.names)][number])})
+        its = ModuleBlocks(module())
+        return its.cut({number: range(begins[number], [*begins[1:], len(its.names)][number])})
 
-    loss, gradients = train([blocks().build()])
+    loss, gradients = train([ModuleAlone(module()).build()])
     their_loss, theirs = train([stage(number) for number in range(len(begins))])
     assert their_loss == pytest.approx(loss, rel=1e-12)
     assert sorted(theirs) == sorted(gradients)
@@ -146,20 +147,19 @@ def test_its_stages_give_its_loss_and_gradients(make_module: Callable[[], torch.
 
 def test_other_blocks_are_freed() -> None:
     module = make(Net())
-    others = weakref.ref(module.head)
-    stage = UserModule(module).build({1: range(1, 4)})
-    del module
-    gc.collect()
+    blocks = ModuleBlocks(module)
+    stage = blocks.cut({1: range(1, 4)})
+    freed = blocks.free_others(stage.model)
     assert [name for name, _ in stage.model.named_parameters()] == ["body.second.weight", "body.second.bias"]
-    assert others() is None
+    assert {*map(id, freed)} == {*map(id, [*module.head.parameters(), *module.body["first"].parameters()])}
 
 
 def test_children_of_a_sequential_are_its_blocks() -> None:
     relu = torch.nn.ReLU()
     module = torch.nn.Sequential(torch.nn.Linear(3, 3), relu, torch.nn.Linear(3, 3), relu)
-    blocks = UserModule(module)
+    blocks = ModuleBlocks(module)
     assert blocks.names == ["0", "1", "2", "3"]
-    assert list(blocks.build({1: range(1, 3), 3: range(3, 4)}).model.state_dict()) == ["2.weight", "2.bias"]
+    assert list(blocks.cut({1: range(1, 3), 3: range(3, 4)}).model.state_dict()) == ["2.weight", "2.bias"]
 
 
 class Aliases(torch.nn.Module):
@@ -177,8 +177,8 @@ class Aliases(torch.nn.Module):
 
 
 def test_stages_have_the_names_of_the_whole() -> None:
-    whole, blocks = Aliases(), UserModule(Aliases())
-    stages = [blocks.build({number: range(number, number + 1)}).model for number in range(3)]
+    whole, blocks = Aliases(), ModuleBlocks(Aliases())
+    stages = [blocks.cut({number: range(number, number + 1)}).model for number in range(3)]
     assert set().union(*(its.state_dict() for its in stages)) == set(whole.state_dict())
     trained = {name for its in stages for name, _ in its.named_parameters()}
     assert trained == {name for name, _ in whole.named_parameters()}
@@ -189,11 +189,6 @@ class NoList(torch.nn.Module):
     def __init__(self, *layers: torch.nn.Module) -> None:
         super().__init__()
         self.layers = torch.nn.ModuleList(layers)
-
-
-class ListsSome(NoList):
-    def pipeline_blocks(self) -> list[torch.nn.Module]:
-        return list(self.layers[:-1])
 
 
 class ListsOthers(NoList):
@@ -216,21 +211,23 @@ LAYERS = (torch.nn.Linear(3, 3), torch.nn.Linear(3, 3))
     [
         (NoList(*LAYERS), "a NoList does not define where it can be cut.*def pipeline_blocks"),
         (Doubled(*LAYERS), "a Doubled does not define where it can be cut"),
-        (ListsSome(*LAYERS), 'lists no block that contains "layers.1.weight"'),
         (ListsOthers(*LAYERS), "block 2 of ListsOthers.* is a ReLU, but must be a submodule of"),
-        (torch.nn.Sequential(LAYERS[0], torch.nn.BatchNorm1d(3)), r'"1" \(BatchNorm1d\) normalises.*GroupNorm'),
+        (
+            torch.nn.Sequential(LAYERS[0], torch.nn.BatchNorm1d(3, track_running_stats=False)),
+            r'"1" \(BatchNorm1d\) normalises.*GroupNorm',
+        ),
     ],
 )
 def test_a_module_that_would_train_otherwise_in_parts_is_refused(module: torch.nn.Module, text: str) -> None:
     with pytest.raises(ModelError, match=text):
-        UserModule(module).build({0: range(1)})
+        ModuleAlone(module).build({0: range(1)})
 
 
-class Between(Net):
-    """Does something that no block does."""
+class Shortcut(Net):
+    """Leaves out blocks that it lists."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return super().forward(x) * 1.01
+        return self.head(self.body["first"](x))
 
 
 class OtherDropout(Net):
@@ -254,7 +251,7 @@ class Recurrent(torch.nn.Sequential):
 
 
 def test_blocks_must_compute_what_the_module_does() -> None:
-    right, *others = (ModuleBlocks(make(its())) for its in (Net, Between, OtherDropout))
+    right, *others = (ModuleBlocks(make(its())) for its in (Net, Shortcut, OtherDropout))
     recurrent = ModuleBlocks(make(Recurrent(torch.nn.LSTM(6, 5), torch.nn.Linear(5, 3))))
     state = torch.random.get_rng_state()
     right.check(torch.from_numpy(BATCH.inputs), same_bits=True)
@@ -288,26 +285,6 @@ def test_weights_of_three_blocks_have_no_gradient_of_the_same_bits_on_every_cut(
         three.check(torch.from_numpy(BATCH.inputs), same_bits=True)
 
 
-class Noisy(torch.nn.Module):
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + torch.randn_like(x)
-
-
-@pytest.mark.parametrize(
-    ("layer", "name"),
-    [
-        (torch.nn.Dropout2d(0.1), r'"1" \(Dropout2d\)'),
-        (torch.nn.Sequential(torch.nn.Tanh(), Noisy()), r'"1.1" \(Noisy\)'),
-        (torch.nn.Sequential(torch.nn.Flatten(0), torch.nn.Dropout(0.5)), r'"1.1" \(KeyedDropout\)'),
-    ],
-)
-def test_random_numbers_that_are_not_keyed_are_refused(layer: torch.nn.Module, name: str) -> None:
-    module = make(torch.nn.Sequential(torch.nn.Linear(6, 6), layer, torch.nn.Linear(6, 3)))
-    engine = engine_of(UserModule(module).build({0: range(2), 1: range(2, 3)}))
-    with pytest.raises(ModelError, match=f"the layer {name} uses random numbers that are not keyed"):
-        engine.forward(BATCH)
-
-
 class Table(torch.nn.Module):
     """Makes a buffer in its first pass, and keeps it."""
 
@@ -317,20 +294,30 @@ class Table(torch.nn.Module):
         return x + self.table
 
 
+class Counting(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("calls", torch.zeros(()))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.calls += 1
+        return x
+
+
 def test_buffers_that_each_pass_changes_are_refused() -> None:
     """There is one for each micro-batch."""
-    normed = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(6, 6))
-    for layer in (Table(), normed):
+    counting = Counting()
+    for layer in (Table(), counting):
         module = make(torch.nn.Sequential(torch.nn.Linear(6, 6), layer, torch.nn.Linear(6, 3)))
         before = {name: its.clone() for name, its in module.named_buffers()}
         ModuleBlocks(module).check(torch.from_numpy(BATCH.inputs), same_bits=False)
         assert all(torch.equal(module.get_buffer(name), its) for name, its in before.items())
-        engine = engine_of(UserModule(module).build({0: range(2), 1: range(2, 3)}))
+        engine = engine_of(ModuleBlocks(module).cut({0: range(2), 1: range(2, 3)}))
         engine.forward(BATCH)
-        if layer is not normed:
+        if layer is not counting:
             engine.forward(BATCH)
             continue
-        with pytest.raises(ModelError, match=r'"1\.parametrizations\.weight\.0" .* changes its buffer "_u" in each'):
+        with pytest.raises(ModelError, match=r'"1" .* changes its buffer "calls" in each'):
             engine.forward(BATCH)
 
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from support.lora import PeftModel
+from support.user_modules import ModuleAlone
 from torch.nn.functional import scaled_dot_product_attention
 
 from hpctrain import check_placements, classes, column, cross_entropy, deferred_init, divided, replicated, row, split
@@ -25,7 +26,6 @@ from hpctrain.parallel.tensor.torch_placement_check import copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
-from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
 
 HEADS, HEAD = 6, 4
@@ -366,7 +366,9 @@ def test_a_job_finds_the_classes_of_a_layer_whose_weights_are_also_an_embedding(
     model[1].weight = model[0].weight
     model.tensor_placements = lambda: {"0": row(), "1": classes()}
     tokens = np.arange(18).reshape(2, 9) % 9
-    found = split_model(UserModule(model, torch.from_numpy(tokens)), ModelAxes(tensor=TensorAxis(1, 2))).build().classes
+    found = (
+        split_model(ModuleAlone(model, torch.from_numpy(tokens)), ModelAxes(tensor=TensorAxis(1, 2))).build().classes
+    )
     assert found is not None
     assert (found.own, found.number) == (range(5, 9), 9)
 

@@ -12,7 +12,8 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, stand_in
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.torch_user_module import UserModule
+from hpctrain.parallel.torch_user_module import LoopModule
+from hpctrain.job.settings import Parallel
 
 WIDTH, DEPTH, RANKS = 2000, 8, 4
 torch.set_num_threads(1)
@@ -27,11 +28,13 @@ axis = TensorAxis(1, RANKS, lambda array: array)
 inputs = numpy.random.default_rng(0).normal(size=(2, WIDTH)).astype("float32")
 model = deferred_init(make)
 stand_in(model)
-blocks = split_model(UserModule(model, torch.from_numpy(inputs)), ModelAxes(tensor=axis, num_stages=2))
+module = LoopModule(model, torch.from_numpy(inputs), None, (), Parallel(), 0)
+module._guarding = lambda axes: {}
+blocks = split_model(module, ModelAxes(tensor=axis, num_stages=2))
 stage_bytes, pages = 4 * DEPTH * WIDTH**2, int(open("/proc/self/statm").read().split()[5])
 limit = pages * resource.getpagesize() + int(0.7 * stage_bytes)
 resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
-copy = blocks.build_copy({0: range(1)}, print).model
+copy = blocks._split_copy(print).build({0: range(1)}).model
 stage = blocks.build({0: range(DEPTH)}).model
 assert copy.get_submodule("0").weight.shape == stage.get_submodule("0").weight.shape == (WIDTH // RANKS, WIDTH)
 try:

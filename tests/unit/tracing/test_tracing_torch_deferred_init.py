@@ -10,12 +10,12 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from support.user_modules import ModuleAlone
 from torch import nn
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_checks import check_optimizer
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.torch_support.tracing.torch_deferred_init import deferred_init, materialize, stand_in, why_whole
 
 WIDTH = 130  # a matrix of so many rows and columns is a large tensor
@@ -111,10 +111,8 @@ def test_only_the_blocks_of_a_stage_get_memory() -> None:
     module = deferred_init(lambda: nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4))))
     stand_in(module, torch.float64)
     module.double()
-    blocks = UserModule(module, torch.ones(2, WIDTH).double())
+    blocks = ModuleAlone(module, torch.ones(2, WIDTH).double())
     blocks.check_blocks(same_bits=False)
-    copied = blocks.build_copy({0: range(1)}, lambda _: None)
-    assert copied.model.get_parameter("0.weight").is_contiguous()
     blocks.build({1: range(1, 3)})
     whole = 8 * WIDTH * WIDTH
     assert [its.weight.untyped_storage().nbytes() >= whole for its in module] == [False, True, True, False]

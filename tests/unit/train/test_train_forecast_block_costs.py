@@ -21,11 +21,12 @@ from hpctrain.layout.layer_exchanges import AllToAll, Borders, Sum
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks
 from hpctrain.parallel.parallelize import split_model
-from hpctrain.parallel.torch_user_module import UserModule
 from hpctrain.train.build_model import BuiltInWorkload, create_model, first_samples
 from hpctrain.train.forecast import step_overhead
 from hpctrain.train.forecast.block_costs import measure_blocks, median_seconds
 from hpctrain.train.forecast.step_overhead import measure_overhead
+from hpctrain.train.tasks.torch_factory_job import factory_workload
+from hpctrain.train.tasks.torch_factory_task import FactoryTask
 
 
 class OneByOne:
@@ -129,12 +130,16 @@ def test_blocks_that_compute_in_16_bits_are_timed_in_them(digits: OpenedData) ->
 
 
 @pytest.mark.parametrize("settings", [["training.precision=bf16_mixed"], ["training.checkpoint_activations=true"]])
-def test_a_module_of_the_users_own_stays_as_it_is(digits: OpenedData, settings: list[str]) -> None:
+def test_a_module_of_the_users_own_stays_as_it_is(
+    digits: OpenedData, settings: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     layers = torch.nn.Sequential(torch.nn.Linear(64, 20), torch.nn.ReLU())
     module = torch.nn.Sequential(torch.nn.Flatten(), layers, torch.nn.Linear(20, 10))
     before = {name: its.detach().clone() for name, its in module.named_parameters()}
     job = load_job(None, ["optimizer.name=adam", *settings])
-    costs = measure_blocks(BuiltInWorkload(job, digits, Group(Solo())), UserModule(module), 3, splits_backward=True)
+    monkeypatch.setattr(FactoryTask, "model", lambda _: module)
+    with factory_workload(job, digits, Group(Solo())) as workload:
+        costs = measure_blocks(workload, workload.open_blocks(job), 3, splits_backward=True)
     assert len(costs) == 3
     for name, its in module.named_parameters():
         assert its.grad is None
