@@ -6,6 +6,11 @@ in hpctrain or in a user's model, and is shown with a traceback.
 
 from errno import ENOMEM
 
+LOCAL_PARTS_ADVICE = (
+    'A loop that expects the parts of its rank, as in hpctrain 0.0.2, needs distribute(..., parts="local") or '
+    "HPCTRAIN_PARTS=local"
+)
+
 
 class HpctrainError(Exception):
     """Base class of all errors that hpctrain raises. The message is written for the user.
@@ -14,11 +19,13 @@ class HpctrainError(Exception):
         exit_code: of the job.
         is_everywhere: whether all ranks are known to raise it, so that only rank 0 prints it.
         is_consequence: whether another rank has raised the cause, and so should print it first.
+        is_vague: whether another rank may have raised a more exact error, which it should then print first.
     """
 
     exit_code = 1
     is_everywhere = False
     is_consequence = False
+    is_vague = False
 
 
 class InputError(HpctrainError):

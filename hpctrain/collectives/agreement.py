@@ -44,6 +44,8 @@ _ROUNDING = 1e-14  # relative error of products of moments; a real difference of
 class DifferentCallsError(CommunicationError):
     """Ranks have called different collectives. All of them get this error, before any array has changed."""
 
+    is_vague = True  # a rank that has read divided weights alone can say so
+
     @classmethod
     def between(cls, calls: Sequence[str], problem: str = _PROBLEM) -> DifferentCallsError:
         """The error that names the call of each rank."""

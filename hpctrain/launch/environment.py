@@ -104,6 +104,7 @@ JOB_TEXT = "HPCTRAIN_JOB_TEXT"
 LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
 _TUNING = "HPCTRAIN_TUNING"
+PARTS = "HPCTRAIN_PARTS"
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 # Without mpirun, Open MPI leaves its segment of shared memory, 16 MiB, in /dev/shm: so it is switched off.
@@ -121,6 +122,7 @@ _ROOT = ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM")
 _RECORDED = (
     *_THREADS,
     _TUNING,
+    PARTS,
     "OMP_PROC_BIND",
     "OMP_PLACES",
     "CUDA_VISIBLE_DEVICES",
@@ -355,6 +357,11 @@ def has_allocator_settings(environ: Mapping[str, str] = os.environ) -> bool:
     """Whether the user has told glibc when to return freed memory; see mallopt(3)."""
     tunables, names = environ.get("GLIBC_TUNABLES", ""), ("mmap_max", "mmap_threshold", "trim_threshold")
     return any(f"MALLOC_{name.upper()}_" in environ or f"glibc.malloc.{name}=" in tunables for name in names)
+
+
+def default_parts(environ: Mapping[str, str] = os.environ) -> str:
+    """The value of `parts` for a call of `distribute` that gives none; it is not checked."""
+    return environ.get(PARTS) or "whole"
 
 
 def tuning_file(environ: Mapping[str, str] = os.environ) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from hpctrain.arrays.freed_memory import freeing_everything, keep_freed_memory
 from hpctrain.collectives.group import Group
@@ -17,6 +18,13 @@ from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.environment import has_allocator_settings
 from hpctrain.launch.world import init
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
+from hpctrain.parallel.local_parts import (
+    chosen_parts,
+    register_stage,
+    restore_optimizers,
+    whole_module,
+    with_all_stages,
+)
 from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
@@ -48,6 +56,7 @@ def distribute(
     clip_norm: float = 0.0,
     placements: Mapping[str, LayerPlacement | str] | None = None,
     example_inputs: Any = (),
+    parts: Literal["whole", "local"] | None = None,
     **parallel_settings: Any,
 ) -> tuple[M, O]:
     """Train `model` with all ranks, in an ordinary training loop.
@@ -75,6 +84,9 @@ def distribute(
             or a dict by argument name. With `placements`, and with `domain=2` or more, they are used to check before
             training that several ranks compute the same as one process. With `pipeline=2` or more they show where to
             cut a module that does not define it.
+        parts: what the loop sees of a torch module that ranks divide. "whole": the model of one process. "local": the
+            stage and the parts of layers that this rank has, as in version 0.0.2; see docs/compatibility.md. Default:
+            the environment variable HPCTRAIN_PARTS, or else "whole".
         parallel_settings: settings of the section `parallel` of a job, e.g. `gradient_sync`, and `algorithm`,
             `accumulate_batches`, `bucket_bytes`, `seed`, `precision`, `verify_every` and `verify_action` of other
             sections; see `job/loop_settings.py`.
@@ -89,14 +101,16 @@ def distribute(
     Several optimizers may step in turn or one after the other. If each rank has its own weights, each must make one
     step per average, also on a rank without samples.
 
-    Returns the same model and the same optimizer. All ranks must call this, and must call `step()` the same number of
-    times, unless the loop runs in `hpctrain.uneven`.
+    Returns the same model and the same optimizer; with `parts="local"` in a pipeline, a module with this rank's stage.
+    All ranks must call this, and must call `step()` the same number of times, unless the loop runs in
+    `hpctrain.uneven`.
 
     Raises subclasses of InputError for invalid settings, and ModelError for what cannot be distributed: a model or an
     optimizer of an unknown library, an optimizer of other parameters, one that needs a closure or sparse gradients, and
     models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
     optimizer are unchanged, except that a model that has failed the check with `example_inputs` has rank 0's weights.
     """
+    model = whole_module(model)
     _close_if_trained(model)
     has_own = placements is None and parallel_settings.get("tensor", 1) != 1
     placed = own_placements(model) if has_own else as_placements(placements or {})
@@ -107,13 +121,19 @@ def distribute(
         check_new(model)
         shown = repr({name: str(placement) for name, placement in placed.items()})
         settings = describe_settings({"placements": shown, "read_gradients": read_gradients, **arguments})
-        return {**settings, **describe(model, one_or_more(optimizer))}
+        mode = {("parts (or HPCTRAIN_PARTS)", "value"): repr(chosen_parts(parts))}
+        with with_all_stages(model, one_or_more(optimizer)):
+            return {**mode, **settings, **describe(model, one_or_more(optimizer))}
 
     agree(group, description)
+    loop_parts = chosen_parts(parts)
+    restore_optimizers(one_or_more(optimizer))
     if isinstance(strategy, Plan):
         check_arguments(arguments)
         keep_state_whole = _state_keeper(model, optimizer)
         _materialize(model, optimizer)
+        if loop_parts == "local":
+            strategy = replace(strategy, loop_parts=loop_parts)
         synchronizer = Synchronizer(
             strategy, model, optimizer, read_gradients=read_gradients, clip_norm=clip_norm, warn=warnings.warn
         )
@@ -133,18 +153,25 @@ def distribute(
         placements=given,
         example_inputs=example_inputs,
         read_gradients=read_gradients,
+        loop_parts=loop_parts,
     )
     if is_torch(model):
         from hpctrain.parallel.adapters.torch_unfreezing import watch_unfreezing
 
         module: Any = model
-        options = {"group": group, "read_gradients": read_gradients, **arguments}
+        options = {"group": group, "read_gradients": read_gradients, "parts": loop_parts, **arguments}
         options |= {"placements": placements, "example_inputs": example_inputs} if placed else {}
         watch_unfreezing(module, synchronizer, partial(_distribute_again, model, optimizer, options))
     plan = synchronizer.plan
     plan.precision.leave_scale_to_loop()
     for note in plan.notes if group.rank == 0 else ():
         warnings.warn(note, stacklevel=2)
+    if synchronizer.stage and loop_parts == "local":
+        from hpctrain.parallel.pipeline.torch_local_stage import LocalStage
+
+        stage: Any = LocalStage(synchronizer.stage.model)
+        register_stage(stage, model, synchronizer.optimizers)
+        return stage, optimizer
     return model, optimizer
 
 
@@ -170,6 +197,7 @@ def distribute_with(
     example_inputs: Any = (),
     read_gradients: bool = False,
     warn: Callable[[str], None] = warnings.warn,
+    loop_parts: str | None = None,
 ) -> Synchronizer:
     """`distribute`, with sections of the settings and a seed that are checked already. All ranks."""
     parallel, training, comm, seed = settings
@@ -205,8 +233,9 @@ def distribute_with(
         optimizer_of=lambda stage: optimizer,
         read_gradients=read_gradients and has_whole_gradients,
         warn=warn,
+        loop_parts=loop_parts,
     )
-    synchronizer.layers = divisible.take_over()
+    synchronizer.layers = divisible.take_over(shows_wholes=loop_parts != "local")
     synchronizer.serve_loop(model)
     if stage.model is not model:
         synchronizer.stage = getattr(divisible, "stage", None)
@@ -294,8 +323,9 @@ def consensus(model: Any, *, rank0_only: bool | None = None) -> AbstractContextM
     two steps.
 
     In a pipeline, each rank gets the weights of all stages; with `rank0_only`, only rank 0 does. By default that is so
-    if the model was made by `deferred_init`, or if some rank has no memory for it. A change of a weight lasts if the
-    ranks of its own stage make it. `model` may also be a deep copy of a model in stages, such as an `AveragedModel`.
+    if the model was made by `deferred_init`, if some rank has no memory for it, and with `parts="local"`. A change of a
+    weight lasts if the ranks of its own stage make it. `model` may also be a deep copy of a model in stages, such as an
+    `AveragedModel`.
 
     Raises ModelError for a model that is not distributed.
     """
@@ -309,7 +339,7 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterat
     plan, stage, state = synchronizer.plan, synchronizer.stage, synchronizer.loop_state
     synchronizer.meet("calls hpctrain.consensus()")
     if rank0_only is None:
-        rank0_only = stage is not None and not stage.fits_everywhere()
+        rank0_only = stage is not None and (plan.loop_parts == "local" or not stage.fits_everywhere())
     is_wanted = not (rank0_only and plan.world.rank)
     with ExitStack() as stack:
         if state:
@@ -323,6 +353,7 @@ def _consensus(synchronizer: Synchronizer, *, rank0_only: bool | None) -> Iterat
         if state:
             stack.enter_context(state.serving())
         yield
+    synchronizer.note_new_weights("leaves hpctrain.consensus()")
 
 
 def gradient_norm(model: Any) -> float:
@@ -359,7 +390,8 @@ def close(model: Any) -> None:
     """
     with freeing_everything():  # also shared memory
         stage = synchronizer_of(model, "close()").stage
-        synchronizer_of(model, "close()").close()
+        with with_all_stages(model, synchronizer_of(model, "close()").optimizers):
+            synchronizer_of(model, "close()").close()
         unregister(model)
         if stage:
             stage.close()

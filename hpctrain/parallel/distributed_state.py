@@ -83,6 +83,7 @@ class DistributedState:
             yield
             self._plan.weight_sync.start_again()
             self._plan.world.comm.idle_barrier()
+            self._synchronizer.note_new_weights("loads a state")
 
     def _take_in_weights(self) -> None:
         self._trainable.take_in_weights()

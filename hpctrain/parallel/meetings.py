@@ -22,7 +22,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
 
-_CAUSE = np.dtype("S600")
+_CAUSE = np.dtype("S800")
 
 
 class Meetings:
@@ -69,13 +69,21 @@ class Meetings:
             raise error
         return numbers[0] == ~numbers[1], bool(numbers[2])
 
-    def require(self, action: str) -> None:
-        """Raise ModelError unless all ranks have come for this action."""
-        if not self.meet(action)[0]:
+    def require(self, action: str, flag: bool = False) -> bool:
+        """Raise ModelError unless all ranks have come for this action. Returns whether any has set `flag`."""
+        is_same, is_set = self.meet(action, flag)
+        if not is_same:
             raise ModelError(
                 f"this rank {action}, but another rank does something else: the stages of the model are on several "
                 "ranks, so all must make this call. Only use its result under `if world.rank == 0:`"
             )
+        return is_set
+
+    def union(self, action: str, items: set[Any]) -> set[Any]:
+        """The `items` of all ranks, which come for this action. If no rank has any, it costs only a meeting."""
+        if not self.require(action, bool(items)):
+            return set()
+        return set().union(*self._group.comm.gather_objects(items))
 
     def _meet(self, action: str, flag: bool) -> list[int]:
         group, own = self._group, fingerprint(action)

@@ -59,6 +59,6 @@ class NnLoopModel:
     def free_others(self, stage: Stage) -> None:
         """Does nothing."""
 
-    def take_over(self) -> PlacedLayers | None:
+    def take_over(self, *, shows_wholes: bool) -> PlacedLayers | None:
         """Returns what ranks have split."""
         return self._layers

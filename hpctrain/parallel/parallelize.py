@@ -37,6 +37,7 @@ def parallelize(
     optimizer_of: Callable[[Stage], Any],
     read_gradients: bool,
     warn: Callable[[str], None],
+    loop_parts: str | None = None,
 ) -> tuple[Stage, Synchronizer]:
     """This rank's part of `model`, and what keeps it in step with the other parts from now on. All ranks.
 
@@ -49,6 +50,7 @@ def parallelize(
             any layer is built, so it may time copies.
         optimizer_of: the optimizer of this rank's part, or a list of several.
         read_gradients, warn: see `Synchronizer`.
+        loop_parts: see `Plan`.
 
     Raises subclasses of InputError, on all ranks.
     """
@@ -92,7 +94,7 @@ def parallelize(
             verify_every=comm.verify_every,
             verify_action=comm.verify_action,
         )
-    plan = replace(plan, notes=(*plan.notes, *model.notes))
+    plan = replace(plan, notes=(*plan.notes, *model.notes), loop_parts=loop_parts)
     try:
         synchronizer = Synchronizer(
             plan, stage.model, optimizer, read_gradients=read_gradients, clip_norm=training.clip_norm, warn=warn

@@ -86,6 +86,7 @@ class Plan:
         is_on_device: whether the model is on a GPU, or has a transport. Its parameters are then aligned in their
             buckets; the padding holds zeros.
         device_array: an empty array on this rank's device, if every stage has its weights on one; otherwise None.
+        loop_parts: the argument `parts` of `distribute`, "whole" or "local"; None in a job.
     """
 
     world: Group
@@ -111,6 +112,7 @@ class Plan:
     is_on_device: bool = False
     device_array: Any = None
     hybrid: HybridTransport | None = None
+    loop_parts: str | None = None
 
     group = RenamedAttribute("world")
     pace = RenamedAttribute("execution_mode")

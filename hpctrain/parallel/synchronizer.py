@@ -225,6 +225,11 @@ class Synchronizer:
         if self.meetings:
             self.meetings.require(action)
 
+    def note_new_weights(self, action: str) -> None:
+        """Called on all ranks after an action that may have changed weights; see `FiniteWeights`."""
+        if self.stage and self.stage.finite:
+            self.stage.finite.exchange(action)
+
     def note_filler(self, *, is_filler: bool) -> int:
         """Say whether the next passes are of a filler. Returns how many `forward_backward` has left out."""
         if is_filler != self.has_filler and self.loop_state:
@@ -655,6 +660,7 @@ class Synchronizer:
             if not self._read_gradients and not self._loop_gradients:
                 self._trainable.use_up_gradients()
         self.num_steps += number == 0
+        self.note_new_weights("ends optimizer.step()")
 
     def close(self) -> None:
         """See `hpctrain.close`; also closes the plan. All ranks."""

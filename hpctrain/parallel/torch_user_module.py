@@ -292,13 +292,13 @@ class LoopModule:
                 refuse_mixing(chunk)
         return stage
 
-    def take_over(self) -> SplitLayers | None:
+    def take_over(self, *, shows_wholes: bool) -> SplitLayers | None:
         """From now on the module refuses calls that would give wrong gradients. Returns what ranks have split."""
         if self.stage:
             unkey_dropout(self._module)
             self.stage.take_over()
-        if self._layers and self._axes.tensor.size > 1:
+        if self._layers and self._axes.tensor.size > 1 and shows_wholes:
             self._layers.take_over([*self.stage.chunks.values()] if self.stage else ())
         if self._samples:
-            self._samples.take_over()
+            self._samples.take_over(shows_wholes=shows_wholes)
         return self._samples or self._layers

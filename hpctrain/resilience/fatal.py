@@ -50,6 +50,8 @@ def end_world(error: BaseException, comm: Communicator, log: Path | None) -> NoR
     has_reported()
     trace = "".join(traceback.format_exception(error))
     written = log is not None and _append(log, trace)
+    if isinstance(error, HpctrainError) and error.is_vague:
+        time.sleep(SECONDS_FOR_RANK_0 + _SECONDS_APART * min(comm.size, _MOST_TURNS))
     is_consequence = isinstance(error, HpctrainError) and error.is_consequence
     if turn := _MOST_TURNS + 1 if is_consequence else min(comm.rank, _MOST_TURNS):
         is_everywhere = isinstance(error, HpctrainError) and error.is_everywhere

@@ -14,12 +14,15 @@ from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support.tracing.torch_deferred_init import is_deferred, materialize
 from hpctrain.torch_support.tracing.torch_init_recorder import SMALL_BYTES
 
+_WHOLE_BYTES = 32 * 2**20  # of all frozen weights of a loop: little beside the memory that torch itself takes
+
 
 class FrozenShards:
     """Empty unless weights are gathered for each use.
 
     Attributes:
-        whole: the frozen parameters that every rank keeps: small ones, and those of other classes or of integers.
+        whole: the frozen parameters that every rank keeps: small ones, and those of other classes or of integers;
+            in a user's loop possibly all.
     """
 
     def __init__(self, model: torch.nn.Module, plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]) -> None:
@@ -29,6 +32,8 @@ class FrozenShards:
         self._parts: list[OwnedPart] = []
         frozen = {p: name for name, p in model.named_parameters() if not p.requires_grad}
         names = {p: name for p, name in frozen.items() if plan.weight_sync.passes_are_collective and _is_shardable(p)}
+        if _stay_whole([*names], plan):
+            names = {}
         self.whole = [p for p in frozen if p not in names]
         if waiting := [*filter(is_deferred, self.whole)]:
             materialize(waiting)
@@ -62,6 +67,13 @@ class FrozenShards:
         """These of the trained parameters, followed by those of the frozen ones."""
         moved = (replace(place, bucket=len(buckets) + place.bucket) for place in self._places)
         return [*places, *moved], [*buckets, *self._buckets], [*parts, *self._parts]
+
+
+def _stay_whole(frozen: Sequence[torch.Tensor], plan: Plan) -> bool:
+    """Whether every rank keeps these weights, so that a user's loop can read them on one rank alone."""
+    if plan.loop_parts == "whole":
+        return sum(parameter.nbytes for parameter in frozen) <= _WHOLE_BYTES and not any(map(is_deferred, frozen))
+    return plan.loop_parts == "local"
 
 
 def _is_shardable(parameter: torch.Tensor) -> bool:

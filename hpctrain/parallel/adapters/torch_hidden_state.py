@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict
 from typing import Any, NoReturn
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 
 
 class WholeOptimizerState(defaultdict[Any, Any]):
@@ -19,7 +19,7 @@ class HiddenState(dict[str, Any]):
         raise ModelError(
             "optimizer.state: other ranks have some or all of the state of this parameter. To read or change it, call "
             "state = hpctrain.state_dict(model, optimizer) and hpctrain.load_state_dict(model, optimizer, state) on "
-            "all ranks; to reset it, use optimizer.state.pop(parameter)"
+            f"all ranks; to reset it, use optimizer.state.pop(parameter). {LOCAL_PARTS_ADVICE}"
         )
 
     __contains__ = __delitem__ = __eq__ = __getitem__ = __iter__ = __len__ = __setitem__ = _refuse

@@ -23,7 +23,7 @@ from hpctrain.arrays.freed_memory import give_back_freed_memory
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.blocks import merged
-from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, WholeOptimizerState, visible
+from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState, visible
 from hpctrain.parallel.adapters.torch_parameters import (
     NUMBERS,
     Name,
@@ -104,7 +104,7 @@ class PieceStep:
         memory: StateMemory,
         group: Group | None,
         *,
-        hides: bool = False,
+        hidden_as: Callable[[], dict[str, Any]] | None = None,
     ) -> None:
         """Args:
         optimizer: whose steps these are.
@@ -115,7 +115,7 @@ class PieceStep:
         has_gradient: returns for a parameter whether any rank has a gradient in this step.
         memory: where the state is stored.
         group: the ranks that together have the state, each a part; None if some rank has all of it.
-        hides: whether the loop has this optimizer, and must not use the state that is on this rank.
+        hidden_as: the class of the empty state that the loop sees, if it must not use the state on this rank.
         """
         self._optimizer = optimizer
         self._places = places
@@ -125,7 +125,7 @@ class PieceStep:
         ]
         self._has_gradient = has_gradient
         self._memory = memory
-        self._group, self._hides = group, hides
+        self._group, self._hidden_as = group, hidden_as
         self.is_sharded = group is not None
         self._index: dict[torch.Tensor, int] = {place.parameter: index for index, place in enumerate(places)}
         self.pieces = pieces
@@ -133,14 +133,14 @@ class PieceStep:
         self._flat: dict[tuple[int, str, torch.dtype], torch.Tensor] = {}  # kept also while unused
         self._kept: set[Name] = set()  # states stored there
         self._shown: dict[Name, torch.Tensor] = {}  # states shown in the optimizer outside of steps
-        self._hidden: dict[torch.Tensor, HiddenState] = {}  # what is shown if not all of the state is here
+        self._hidden: dict[torch.Tensor, dict[str, Any]] = {}  # what is shown if not all of the state is here
         self._known: set[object] = set()  # situations in which the resulting state is known
         self._addresses = [0] * len(parts)  # addresses of the pieces' gradients
         self._handles: list[RemovableHandle] = []
         if group is not None:
             self._handles.append(optimizer.register_state_dict_pre_hook(self._before_state_dict))
             self._handles.append(optimizer.register_state_dict_post_hook(self._after_state_dict))
-        if hides:
+        if hidden_as:
             self._handles.append(optimizer.register_load_state_dict_pre_hook(_without_hidden))
 
     def is_foreign(self) -> bool:
@@ -329,9 +329,9 @@ class PieceStep:
             self._piece_state.pop(piece.weights, None)
 
     def _show_hidden(self) -> None:
-        if self._hides:
+        if self._hidden_as:
             own = filter(self._index.__contains__, options_of(self._optimizer))
-            self._hidden = {parameter: HiddenState() for parameter in own}
+            self._hidden = {parameter: self._hidden_as() for parameter in own}
             self._optimizer.state.update(self._hidden)
 
     def _lay(

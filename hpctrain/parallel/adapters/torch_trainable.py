@@ -27,7 +27,7 @@ from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statis
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
 from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
-from hpctrain.parallel.adapters.torch_hidden_state import visible
+from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
@@ -197,10 +197,20 @@ class TorchTrainable:
         weights = [None if self._on_demand else bucket.weights for bucket in self.buckets]
         memory = plan.state_memory([len(bucket.weights) for bucket in self.buckets], self.owned)
         group = self._group if plan.partition.is_sharded else None
-        hides = not (memory.is_whole or plan.weight_sync.has_optimizer_state)
+        hidden_as: Callable[[], dict[str, Any]] | None = None
+        if not (memory.is_whole or plan.weight_sync.has_optimizer_state):
+            hidden_as = dict if plan.loop_parts == "local" else HiddenState
         pieces = [self._parts[place.bucket].pieces(place) for place in self._places]
         return PieceStep(
-            optimizer, self._places, pieces, self._parts, weights, self._gradients.has, memory, group, hides=hides
+            optimizer,
+            self._places,
+            pieces,
+            self._parts,
+            weights,
+            self._gradients.has,
+            memory,
+            group,
+            hidden_as=hidden_as,
         )
 
     def optimizer_state(self) -> Mapping[str, Mapping[str, torch.Tensor]]:

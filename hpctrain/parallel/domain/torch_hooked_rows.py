@@ -17,7 +17,7 @@ import torch
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import ModelError
+from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
@@ -90,7 +90,7 @@ class KeptRows(TensorPart):
         return (
             f'with domain=..., {operation} got an activation that the model keeps in "{self._variable}", of which each '
             "rank has some rows or positions: return it from the model as a further output, (samples, ...), or log it "
-            "in a forward hook"
+            f"in a forward hook. {LOCAL_PARTS_ADVICE}"
         )
 
 

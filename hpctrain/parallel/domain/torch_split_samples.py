@@ -121,6 +121,7 @@ class SplitSamples:
         self._samples = SampleCheck(groups)
         self._may_call = False
         self._hook: Any = None
+        self._shows_wholes = False  # whether hooks get whole images
         self._kept = KeptActivations(())
         self._hooked = model  # in stages too: a chunk calls the modules around its blocks
 
@@ -156,7 +157,7 @@ class SplitSamples:
         with ExitStack() as hooks:
             for encoder in self._encoders:
                 hooks.enter_context(zero_padding(encoder))
-            if not self._hook:
+            if not self._shows_wholes:
                 return forward()
             with hiding_rows(self._kept):
                 shown = self.layers.shown if self.layers else ShownTensors()
@@ -246,9 +247,10 @@ class SplitSamples:
         if self._groups:
             self._samples.agree(self.model, *samples)
 
-    def take_over(self) -> None:
+    def take_over(self, *, shows_wholes: bool) -> None:
         """From now on refuse calls of the module that would compute the gradients of whole samples on each rank."""
         self._hook = self.model.register_forward_pre_hook(self._refuse_call)
+        self._shows_wholes = shows_wholes
         self._kept = KeptActivations(filter(has_users_code, self.model.modules()))
         self._groups[0].calls.recorder.divides_model = True
 

@@ -90,6 +90,8 @@ def run_passes(
     is_loss: bool = True,
 ) -> float:
     """See `forward_backward`. If `loss_fn` only keeps the outputs, it is not checked, and a rank alone gets all."""
+    if synchronizer.stage and synchronizer.plan.loop_parts == "local":
+        model = synchronizer.stage.module
     _check_call(synchronizer, model)
     plan, trains = synchronizer.plan, torch.is_grad_enabled()
     if is_loss and plan.has_sync_batch_norm and plan.num_passes > 1:

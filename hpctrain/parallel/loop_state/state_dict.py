@@ -9,6 +9,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.raise_together import raise_together
+from hpctrain.parallel.local_parts import with_all_stages
 from hpctrain.parallel.loop_state.nn_state_dict import NnStateDict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.pipeline.copies import whole_copies
@@ -54,8 +55,11 @@ def state_dict(model: Any, optimizer: Any = None) -> dict[str, Any]:
     All ranks must call this, between two steps; also inside `consensus`. Raises ModelError for an optimizer that was
     not passed to `distribute`.
     """
-    with whole_copies(model, "calls hpctrain.state_dict() of a copy"):
-        of_model, of_optimizers = _adapter(model, optimizer, "state_dict")[0].gather()
+    with (
+        with_all_stages(model, one_or_more(optimizer)) as whole,
+        whole_copies(whole, "calls hpctrain.state_dict() of a copy"),
+    ):
+        of_model, of_optimizers = _adapter(whole, optimizer, "state_dict")[0].gather()
     if optimizer is None:
         return {"model": of_model}
     return {"model": of_model, "optimizer": of_optimizers if isinstance(optimizer, list | tuple) else of_optimizers[0]}
@@ -78,8 +82,11 @@ def load_state_dict(model: Any, optimizer: Any, state: Mapping[str, Any]) -> Non
     All ranks must call this, between two steps. Raises ModelError, on all ranks and with nothing changed, if the state
     is of another model or optimizer, or differs between ranks.
     """
-    with whole_copies(model, "calls hpctrain.load_state_dict() of a copy"):
-        adapter, world = _adapter(model, optimizer, "load_state_dict")
+    with (
+        with_all_stages(model, one_or_more(optimizer)) as whole,
+        whole_copies(whole, "calls hpctrain.load_state_dict() of a copy"),
+    ):
+        adapter, world = _adapter(whole, optimizer, "load_state_dict")
         checksums = raise_together(world, lambda: adapter.prepare(*_entries(state, optimizer)))
         if world:
             _check_same(world, checksums)

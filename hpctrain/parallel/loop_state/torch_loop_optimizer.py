@@ -4,7 +4,8 @@
     param_groups      those of this stage      all parameters, numbered as in one process
     state             this rank's tensors      `SplitTensor` if divided; `OfOtherStage` for other stages
 
-A stage saves only its own state, so that no rank needs memory for all. Loading takes such a part, or the whole.
+A stage saves only its own state, so that no rank needs memory for all. Loading takes such a part, or the whole. With
+`parts="local"` the state stays as it is in a step.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class LoopOptimizer:
     ) -> None:
         """`groups`: the parameters that it had before `distribute`. `names`, `parts`: of all in the model."""
         self._optimizer, self._names, self._plan = optimizer, names, plan
+        self._is_local = plan.loop_parts == "local"
         self._others = {parameter for parameter in names if isinstance(parameter, OfOtherStage)}
         split = {
             parameter: parts[name]
@@ -84,6 +86,8 @@ class LoopOptimizer:
 
     def show(self) -> None:
         """Make the state look whole."""
+        if self._is_local:
+            return
         state = self._optimizer.state
         for parameter, cut in self._cuts.items():
             for kind, value in visible(state.get(parameter, {})).items():
@@ -125,7 +129,7 @@ class LoopOptimizer:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def _after_state_dict(self, optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> dict[str, Any] | None:
-        if isinstance(optimizer.state, WholeOptimizerState):
+        if isinstance(optimizer.state, WholeOptimizerState) or self._is_local:
             return None
         parameters = self._parameters()
         for number, parameter in enumerate(parameters):
@@ -166,7 +170,8 @@ class LoopOptimizer:
             if parameter not in self._others and key in saved["state"]:
                 values = visible(saved["state"][key])
                 state[number] = {kind: self._own_value(parameter, kind, x, parts) for kind, x in values.items()}
-                of_stage += [] if is_whole else filter(torch.is_tensor, state[number].values())
+                if self._is_local or not is_whole:
+                    of_stage += filter(torch.is_tensor, state[number].values())
         all_numbers = iter(range(len(parameters)))
         whole_groups = [
             {name: value for name, value in options.items() if is_whole or name != "param_names"}

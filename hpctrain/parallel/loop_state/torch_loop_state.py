@@ -49,6 +49,7 @@ class TorchLoopState:
         self._world, self._data, self._optimizers = plan.world, plan.axes["data"], optimizers
         self._is_sharded = plan.partition.is_sharded
         is_divided = plan.axes["pipeline"].size * plan.axes["tensor"].size > 1
+        self._is_local = is_divided and plan.loop_parts == "local"
         self._has_parts = is_divided or self._is_sharded
         self._views: list[LoopOptimizer] = []
         self._masters: MasterWeights | None = None
@@ -135,7 +136,7 @@ class TorchLoopState:
     def _before_state_dict(self, number: int, optimizer: torch.optim.Optimizer) -> None:
         if isinstance(optimizer.state, WholeOptimizerState):
             return
-        if not self._num_consensus:
+        if self._is_local or not self._num_consensus:
             if self._is_sharded:
                 self._vote(self._data, number)
             return

@@ -19,13 +19,14 @@ from weakref import ref
 
 import torch
 
-from hpctrain.errors import ModelError
+from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_deferred_init import leave_without_memory
 from hpctrain.torch_support.tracing.torch_init_recorder import exchange
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_finite_weights import FiniteWeights
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
 
 Function = Callable[..., Any]
@@ -54,6 +55,9 @@ class OfOtherStage(TensorPart):
         is_copy: whether it is a buffer that keeps its memory, because chunks compute with it to learn shapes.
         own_terms: of a sum, those that this stage can differentiate.
         own_elements: of the result of `cat` or `stack`, those that this stage has, 1-D.
+        origin: of a result, the parameter or buffer with which it may share memory.
+        is_alias: whether it has all values of its `origin`, as `p.data` has.
+        answers: of the result of a test such as `isfinite`, that of "all" or "any"; see `FiniteWeights`.
     """
 
     precedence = 100
@@ -63,6 +67,9 @@ class OfOtherStage(TensorPart):
     is_copy: bool = False
     own_terms: torch.Tensor | None = None
     own_elements: torch.Tensor | None = None
+    origin: torch.Tensor | None = None
+    is_alias: bool = False
+    answers: Mapping[str, bool] = {}
 
     def refusal(self, operation: str) -> str:
         """For any operation."""
@@ -70,7 +77,8 @@ class OfOtherStage(TensorPart):
             f'{operation} needs the values of "{self.weights_name}", but another stage of the pipeline has them. Read '
             "or save the whole model inside `with hpctrain.consensus(model):`, which all ranks enter. Outside of it, "
             "model.state_dict() has the weights of this stage. hpctrain.state_dict(model, optimizer) has those of all, "
-            "and the state of the optimizer. For a moving average, make a copy.deepcopy(model) after distribute()"
+            "and the state of the optimizer. For a moving average, make a copy.deepcopy(model) after distribute(). "
+            f"{LOCAL_PARTS_ADVICE}"
         )
 
     def refuse(self, operation: str) -> NoReturn:
@@ -102,7 +110,31 @@ class OfOtherStage(TensorPart):
             return self._write(first, func, args, kwargs)
         if name in _CONVERTING:
             return self._convert(func, args, kwargs)
-        return self._apart(func, args, kwargs)
+        if name in self.answers and len(args) == 1 and not kwargs:
+            return torch.tensor(self.answers[name], device=self.real_device)
+        result = self._apart(func, args, kwargs)
+        self._pass_on_answers(name, result)
+        return result
+
+    @property
+    def _weights(self) -> torch.Tensor:
+        return self if self.origin is None else self.origin
+
+    @property
+    def _finite(self) -> FiniteWeights | None:
+        stage = self.stage and self.stage()
+        return stage.finite if stage else None
+
+    def _pass_on_answers(self, name: str, result: Any) -> None:
+        """Follow a check such as `(~p.detach().isfinite()).any()`, of which `name` is one operation."""
+        has_all_values = self.origin is None or self.is_alias
+        if name in ("data", "detach"):
+            result.is_alias = has_all_values
+        elif name in ("isfinite", "isinf", "isnan") and has_all_values and self._finite:
+            result.answers = self._finite.answers(self._weights, name)
+        elif name in ("__invert__", "logical_not"):
+            opposite = {"all": "any", "any": "all"}
+            result.answers = {opposite[reduction]: not answer for reduction, answer in self.answers.items()}
 
     def _apart(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """An operation that returns new tensors."""
@@ -126,6 +158,7 @@ class OfOtherStage(TensorPart):
             shape, weights_name=self.weights_name, real_device=device or self.real_device, stage=self.stage
         )
         assert isinstance(shape, OfOtherStage)
+        shape.origin = self._weights
         return shape
 
     def _shapes(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -142,7 +175,9 @@ class OfOtherStage(TensorPart):
     def _copy(self) -> torch.Tensor:
         copy = torch.nn.Parameter(torch.empty(0)) if isinstance(self, torch.nn.Parameter) else torch.empty(0)
         copy.requires_grad_(False).data = filled(self, self.dtype, nan)
-        return self._result(copy.requires_grad_(self.requires_grad))
+        result = self._result(copy.requires_grad_(self.requires_grad))
+        result.origin = None
+        return result
 
     def _convert(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """`model.to(device)` keeps a parameter that is there already."""
@@ -180,6 +215,9 @@ class OfOtherStage(TensorPart):
                     return target.requires_grad_()
         if not isinstance(target, OfOtherStage) or (is_recorded and any(map(_has_own, operands))):
             self.refuse(name)
+        target.answers = {}
+        if target._finite:
+            target._finite.forget(target._weights)
         if target.is_copy and sum(isinstance(x, OfOtherStage) for x in operands) == 1:
             with plain():
                 return func(*args, **kwargs)

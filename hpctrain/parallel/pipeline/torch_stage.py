@@ -23,9 +23,10 @@ from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.parallel.pipeline.torch_earlier_activations import EarlierActivations
+from hpctrain.parallel.pipeline.torch_finite_weights import FiniteWeights
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, is_trial, refuse_call, uncompiled
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, take_back
+from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, stage_of, take_back
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
@@ -45,11 +46,13 @@ class LoopStage:
         weight_gradients: computes those of its layers.
         needs_inputs: whether each chunk needs the inputs of the whole model in each pass; see `begin`.
         kept: on the last stage, what earlier layers would keep for the loss.
+        finite: which weights of other stages are finite, if stages tell each other.
     """
 
     _loans: Loans | None = None
     _meetings: Meetings | None = None
     kept: EarlierActivations | None = None
+    finite: FiniteWeights | None = None
 
     def __init__(
         self, module: torch.nn.Module, stage: Stage, earlier: Mapping[int, Sequence[torch.Tensor]], *, in_halves: bool
@@ -73,6 +76,10 @@ class LoopStage:
             if isinstance(tensor, OfOtherStage):
                 tensor.stage = ref(self)
         forget_derived(self.module.modules())
+        # The check would make each step wait for its GPU, or gather sharded weights.
+        is_costly = plan.is_on_device or plan.weight_sync.on_demand is not None
+        if plan.loop_parts == "whole" and not meetings.require("calls distribute()", is_costly):
+            self.finite = FiniteWeights(self.module, self.model, meetings)
 
     def refuse(self, message: str) -> ModelError:
         """The error for a line of the loop that other ranks may pass; see `Meetings`."""
@@ -87,6 +94,7 @@ class LoopStage:
             module.register_forward_pre_hook(refuse_call, prepend=True),
             module._register_state_dict_hook(_only_own),
             module.register_load_state_dict_post_hook(partial(_others_not_missing, beside)),
+            module.register_load_state_dict_post_hook(_forget_finite),
         ]
 
     @cached_property
@@ -248,7 +256,7 @@ class LoopStage:
 
     def close(self) -> None:
         """Make the layers of this stage ordinary ones again. Without `join` the others have no weights. All ranks."""
-        self._meetings = None
+        self._meetings = self.finite = None
         if self._loans:
             self._loans.close()
         self.weight_gradients.close()
@@ -305,6 +313,13 @@ def _others_not_missing(beside: frozenset[str], module: torch.nn.Module, keys: A
     others = {name for name, tensor in named if isinstance(tensor, OfOtherStage) or name in beside}
     others |= {f"_orig_mod.{name}" for name in others}  # as a wrapper of torch.compile calls them
     keys.missing_keys[:] = [key for key in keys.missing_keys if key not in others]
+
+
+def _forget_finite(module: torch.nn.Module, _: Any) -> None:
+    """Other stages may have loaded any weights."""
+    stage = stage_of(module)
+    if stage and stage.finite and not stage.is_copy(module):
+        stage.finite.forget()
 
 
 def keep_own(optimizers: Sequence[torch.optim.Optimizer], stage: torch.nn.Module) -> None:

@@ -25,7 +25,7 @@ import torch
 from hpctrain.collectives.agreement import DifferentCallsError
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import ModelError
+from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.layout.parts import Part, Parts, held_shape
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
@@ -65,7 +65,8 @@ class UnknownPart(TensorPart):
         return (
             f"{operation} got {self._label}, which each rank has computed from its own heads or features: use the "
             "output of a layer with column() instead, in a forward hook or in an attribute that the model sets for "
-            "example_inputs too, or compute this inside `with hpctrain.consensus(model):`, where the model is whole"
+            "example_inputs too, or compute this inside `with hpctrain.consensus(model):`, where the model is whole. "
+            f"{LOCAL_PARTS_ADVICE}"
         )
 
     def compute(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -94,7 +95,7 @@ class _Unknown:
         if not isinstance(whole, UnknownPart):
             raise ModelError(
                 f"a hook has replaced {self.label}, which each rank computes from its own heads or features: change "
-                "the output of a layer with column() instead"
+                f"the output of a layer with column() instead. {LOCAL_PARTS_ADVICE}"
             )
         return unmarked(whole)
 
@@ -111,7 +112,7 @@ class _Split:
         if whole.dim() < -self.cut.dim or whole.shape[self.cut.dim] != self.cut.part.length:
             raise ModelError(
                 f"{self.label} must have {self.cut.part.length} elements in dim {self.cut.dim}, which ranks divide, "
-                f"but has the shape {tuple(whole.shape)}"
+                f"but has the shape {tuple(whole.shape)}. {LOCAL_PARTS_ADVICE}"
             )
         return own_part(whole, self.cut, f"gathering the gradient of {self.label}")
 
@@ -467,7 +468,7 @@ class _SplitCall(HookedCall):
                 raise ModelError(
                     f"{self.label} cannot be replaced, or called by itself, because in the model each rank calls it "
                     "with its own heads or features: replace it before hpctrain.distribute(), and call it inside "
-                    "`with hpctrain.consensus(model):`"
+                    f"`with hpctrain.consensus(model):`. {LOCAL_PARTS_ADVICE}"
                 )
             if conversion := self._conversion_of(layout, self._label_of(path)):
                 found[path] = conversion

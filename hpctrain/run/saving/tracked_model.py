@@ -7,6 +7,7 @@ from typing import Any
 from weakref import ref
 
 from hpctrain.arrays.global_generators import Stateful
+from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
 from hpctrain.parallel.registry import distributed_in, distributed_models
@@ -105,7 +106,7 @@ def tracked_model(thing: Any) -> TrackedModel | None:
     """None unless `thing` has distributed parameters, or is an optimizer of such."""
     thing = getattr(thing, "_orig_mod", thing)  # of torch.compile
     for model, synchronizer in distributed_models():
-        if thing is model or any(thing is optimizer for optimizer in synchronizer.optimizers):
+        if whole_module(thing) is model or any(thing is optimizer for optimizer in synchronizer.optimizers):
             return TrackedModel(model, [(model, synchronizer)])
     found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
     return TrackedModel(thing, found) if found else None

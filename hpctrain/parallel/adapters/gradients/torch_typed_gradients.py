@@ -22,10 +22,16 @@ import torch
 from hpctrain.collectives.agreement import DifferentCallsError, fingerprint
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
-from hpctrain.errors import ModelError
+from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
 from hpctrain.layout.parts import Parts, num_holders, whole_shape
-from hpctrain.parallel.adapters.gradients.torch_gradient_part import GradientLayout, GradientPart, GradientValues
+from hpctrain.parallel.adapters.gradients.torch_gradient_part import (
+    CHANGED_LOCALLY,
+    GradientLayout,
+    GradientPart,
+    GradientValues,
+)
 from hpctrain.parallel.adapters.gradients.torch_gradients import Gradients
+from hpctrain.parallel.adapters.gradients.torch_local_gradients import LocalGradientRanks
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
@@ -112,14 +118,24 @@ class TypedGradients:
         self._has_replicas = plan.num_readers > 1 and not plan.weight_sync.has_replicas
         self._ranks = _ranks_of_model(plan)
         self.meetings = Meetings(self._ranks) if self._in_stages else None
+        is_divided = self._in_stages or bool(plan.parts)
+        self._local: LocalGradientRanks | None = None
+        if is_divided and plan.loop_parts == "local":
+            self._local = LocalGradientRanks(plan, self.average)
+        self._advice = f". {LOCAL_PARTS_ADVICE}" if is_divided and plan.loop_parts == "whole" else ""
+        counted_elsewhere = set() if self._local else synchronizer.counted_elsewhere
         with plain():
-            self._entries = [*_entries_of(named, places, parts, plan, synchronizer.counted_elsewhere)]
+            self._entries = [*_entries_of(named, places, parts, plan, counted_elsewhere)]
+        if self._local:
+            self._entries = [entry for entry in self._entries if entry.is_here]
+            for entry in self._entries:
+                entry.layout = self._local.local_layout(entry.layout)
         self._entry_of = {entry.parameter: entry for entry in self._entries}
         self._trained = [self._entry_of[parameter] for parameter in places]
         self._tied = {self._entry_of[p] for p, (name, _) in places.items() if name in synchronizer.tied_elsewhere}
         are_added = any(num_holders(split) > 1 for split in plan.parts.values())
         # whether a tensor that the loop sets as `p.grad` can be averaged like the result of a pass
-        self._takes_any = not (plan.gradient_sync.temporary_buffers or self._in_stages or are_added)
+        self._takes_any = not (plan.gradient_sync.temporary_buffers or self._in_stages or are_added or self._local)
         self._self: weakref.ref[Any] = weakref.ref(self)
         self._means: Sequence[torch.Tensor] | None = None
         self._computed: set[_Entry] = set()  # in passes since gradients were last shown
@@ -170,7 +186,7 @@ class TypedGradients:
                 with torch.inference_mode(False):  # the step changes the means in place
                     self._complete()
             except DifferentCallsError:
-                raise ModelError(_not_all_ranks("uses p.grad")) from None
+                raise ModelError(_not_all_ranks("uses p.grad") + self._advice) from None
 
     def meet(self, action: str) -> Group:
         """See `GradientRanks`. In stages it also averages gradients, if only some have made a pass."""
@@ -190,9 +206,9 @@ class TypedGradients:
                 largest, inverted, _ = self._ranks.all_reduce(np.array([own, ~own, 0]), Op.MAX).tolist()
                 is_same = largest == ~inverted
         except DifferentCallsError:
-            raise ModelError(_not_all_ranks(action)) from None
+            raise ModelError(_not_all_ranks(action) + self._advice) from None
         if not (any_passes or is_same):
-            raise ModelError(_not_all_ranks(action))
+            raise ModelError(_not_all_ranks(action) + self._advice)
         return any_passes
 
     def _complete(self) -> None:
@@ -226,7 +242,7 @@ class TypedGradients:
             for entry in self._trained:
                 entry.has_gradient = entry.has_gradient or self._gradients.has(entry.parameter)
                 entry.parameter.grad = None
-        if self._in_stages:
+        if self._in_stages and not self._local:
             own = np.array([entry.has_gradient and entry.is_here for entry in self._entries], np.int32)
             marks = self._ranks.all_reduce(own, Op.MAX)
             for entry, mark in zip(self._entries, marks.tolist(), strict=True):
@@ -251,7 +267,7 @@ class TypedGradients:
                     entry.parameter.grad = self._new(entry)
 
     def _new(self, entry: _Entry) -> GradientPart:
-        source = GradientValues(entry.layout, self._self)
+        source = GradientValues(entry.layout, weakref.ref(self._local or self))
         source.means, entry.shown = self._means, weakref.ref(source)
         return GradientPart.of(source)
 
@@ -274,6 +290,8 @@ class TypedGradients:
                 continue
             if self._is_on_servers:
                 raise ModelError(_OF_SERVERS)
+            if self._local:
+                raise ModelError(CHANGED_LOCALLY)
             layout = entry.layout
             if isinstance(gradient, GradientPart):
                 is_aligned = gradient.source.layout is layout and gradient.source.whole is None
@@ -351,6 +369,8 @@ class TypedGradients:
                 if entry.shown is None and (entry.has_gradient or is_possible):
                     entry.parameter.grad = self._new(entry)
         self._computed.clear()
+        if self._local and are_known and self._synchronizer.is_sending and not self._is_on_servers:
+            self.average()  # so that one rank can read its gradients alone
 
     def before_batch(self) -> None:
         """See `LoopGradients`."""

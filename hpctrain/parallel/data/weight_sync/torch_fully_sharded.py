@@ -47,6 +47,7 @@ from hpctrain.torch_support.torch_part import plain
 
 _START = -1, -1, False  # in the place of the last two buckets, before the first of a pass
 _CHECKED_AT_ONCE = 2**22  # elements, each of which takes 16 bytes meanwhile
+_FROZEN_ADVICE = '. Frozen weights stay whole with distribute(..., parts="local") or HPCTRAIN_PARTS=local'
 
 
 class TorchWeightsOnDemand(FullyShardedWeights):
@@ -192,6 +193,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         Returns whether all have the same `prefetch`: whether the bucket is coming, and which one they expect next.
         """
         name = self._names[index]
+        advice = _FROZEN_ADVICE if self._frozen else ""
         own = np.array([bucket, index, checksum, *prefetch])
         try:
             largest, inverted_smallest = self._largest(np.concatenate([own, ~own])).reshape(2, -1)
@@ -199,7 +201,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
             raise ModelError(
                 f'this rank uses the weights "{name}", but other ranks do not. With parallel.shard=parameters each has '
                 "a part of them: do the same on all ranks, as in `norm = p.norm()` before `if rank == 0: print(norm)`, "
-                "or do it inside `with hpctrain.consensus(model):`, which all ranks enter"
+                f"or do it inside `with hpctrain.consensus(model):`, which all ranks enter{advice}"
             ) from error
         differs = largest != ~inverted_smallest
         if differs[0] or (bucket < 0 and differs[1]):
@@ -208,7 +210,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
                 f'this rank uses the weights "{name}", while another rank uses "{other}": with '
                 "parallel.shard=parameters all ranks must use the same modules in the same order. If layers are "
                 "skipped at random, use the same random numbers on all ranks, or use shard=gradients. To read weights "
-                "on one rank, do it inside `with hpctrain.consensus(model):`, which all ranks enter"
+                f"on one rank, do it inside `with hpctrain.consensus(model):`, which all ranks enter{advice}"
             )
         if differs[2]:
             raise ModelError(
