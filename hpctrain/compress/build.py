@@ -8,12 +8,6 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.compress.compressor import Compressor
-from hpctrain.compress.half import Bf16, Fp16
-from hpctrain.compress.int8 import Int8
-from hpctrain.compress.power_sgd import PowerSgd, matrices_in
-from hpctrain.compress.random_k import RandomK
-from hpctrain.compress.sign import Sign
-from hpctrain.compress.top_k import TopK
 from hpctrain.compress.uncompressed import Uncompressed
 from hpctrain.errors import SettingsError
 
@@ -47,9 +41,17 @@ def build_compressor(
         raise SettingsError(f"parallel.compression_ratio is {ratio}, but must be above 0 and at most 1")
     if rank < 1:
         raise SettingsError(f"parallel.compression_rank is {rank}, but must be at least 1")
+    if name == "none":
+        return Uncompressed()
+    from hpctrain.compress.half import Bf16, Fp16
+    from hpctrain.compress.int8 import Int8
+    from hpctrain.compress.power_sgd import PowerSgd, matrices_in
+    from hpctrain.compress.random_k import RandomK
+    from hpctrain.compress.sign import Sign
+    from hpctrain.compress.top_k import TopK
+
     wire = Bf16() if precision == "bf16" else Uncompressed()
     builders: Mapping[str, Callable[[], Compressor]] = {
-        "none": Uncompressed,
         "fp16": Fp16,
         "bf16": Bf16,
         "int8": Int8,
@@ -59,5 +61,5 @@ def build_compressor(
         "powersgd": lambda: PowerSgd(matrices_in(parameters, rank), rank, dtype, seed, bucket, wire),
     }
     if name not in builders:
-        raise SettingsError(f'unknown compression "{name}": use one of {", ".join(builders)}')
+        raise SettingsError(f'unknown compression "{name}": use one of none, {", ".join(builders)}')
     return builders[name]()

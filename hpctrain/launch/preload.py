@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import gc
 import os
 import runpy
 import sys
@@ -15,6 +14,7 @@ from importlib.machinery import PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
+from hpctrain.base.importing import importing
 from hpctrain.launch.environment import LOCAL, Launcher, threads_for_imports
 
 # Importing them sets nothing that torch reads when it loads.
@@ -24,14 +24,9 @@ _GPU_DRIVERS = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/dxg")
 
 def preload(modules: Sequence[str], launcher: Launcher, threads: int = 0) -> None:
     """Import `modules` with the threads that a rank of `launcher` gets; `threads` is run.threads."""
-    gc.disable()
-    try:
-        with threads_for_imports(launcher, threads):
-            for module in modules:
-                import_module(module)
-        gc.freeze()  # each full collection would visit all these objects, and after a fork copy their pages
-    finally:
-        gc.enable()
+    with importing(), threads_for_imports(launcher, threads):
+        for module in modules:
+            import_module(module)
 
 
 def preload_for_fork(modules: Sequence[str], size: int, threads: int = 0) -> bool:

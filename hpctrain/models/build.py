@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from functools import partial
+from importlib import import_module
 from math import prod
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.models.built_in.autoencoder import autoencoder
-from hpctrain.models.built_in.cnn import cnn
-from hpctrain.models.built_in.gan import gan
-from hpctrain.models.built_in.mlp import mlp
-from hpctrain.models.built_in.recurrent import lstm, rnn
-from hpctrain.models.built_in.transformer import transformer
-from hpctrain.models.built_in.tree_lstm import tree_lstm
-from hpctrain.models.built_in.unet import unet
 from hpctrain.models.initial_weights import gpt2_initial_weights, initial_weights
 from hpctrain.models.layers.blocks import LayerBlocks, NewBuilder
 from hpctrain.models.layers.builder import NnBuilder, TorchBuilder
@@ -32,18 +24,13 @@ if TYPE_CHECKING:
     from hpctrain.job import settings as job
     from hpctrain.nn.module import ArrayModule, Module
 
-_KINDS: Mapping[str, Callable[[job.Model, Shape, int], list[LayerSpec]]] = {
-    "autoencoder": autoencoder,
-    "cnn": cnn,
-    "gan": gan,
-    "lstm": lstm,
-    "mlp": mlp,
-    "rnn": rnn,
-    "transformer": transformer,
-    "tree_lstm": tree_lstm,
-    "unet": unet,
-}
-"""For each `model.kind` its layers, given the shape of a sample and the number of outputs."""
+
+def _layers(settings: job.Model, input_shape: Shape, num_outputs: int) -> list[LayerSpec]:
+    """Each `model.kind` is a function of that name in `built_in/`. A job imports only the layers of its kind."""
+    file = "recurrent" if settings.kind in ("lstm", "rnn") else settings.kind
+    layers_of_kind = getattr(import_module(f"hpctrain.models.built_in.{file}"), settings.kind)
+    layers: list[LayerSpec] = layers_of_kind(settings, input_shape, num_outputs)
+    return layers
 
 
 def check_shape(
@@ -58,14 +45,14 @@ def check_shape(
 
     Creates no layers.
     """
-    whole = SplitModel(_KINDS[settings.kind](settings, input_shape, prod(input_shape)), input_shape)
+    whole = SplitModel(_layers(settings, input_shape, prod(input_shape)), input_shape)
     layers = TensorAxis(size=tensor, positions=input_shape[0] if sequence_parallel else 0)
     whole.split_samples(DomainAxis(size=domain)).split_layers(layers).split_experts(ExpertAxis(size=experts))
 
 
 def built_in_size(settings: job.Model, input_shape: tuple[int, ...], num_outputs: int) -> ModelSize:
     """The size of the whole built-in model, without creating it. Raises ModelError if the shapes do not fit."""
-    layers = _KINDS[settings.kind](settings, input_shape, num_outputs)
+    layers = _layers(settings, input_shape, num_outputs)
     return size_of_layers(layers, input_shape, is_torch=settings.engine == "torch")
 
 
@@ -98,7 +85,7 @@ def built_in_model(
     draw = partial(initial_weights, seed=seed)
     if settings.kind == "transformer":
         draw = partial(gpt2_initial_weights, seed=seed, num_branches=2 * settings.layers)
-    layers = _KINDS[settings.kind](settings, input_shape, num_outputs)
+    layers = _layers(settings, input_shape, num_outputs)
     return LayerBlocks(
         layers,
         input_shape,

@@ -21,7 +21,7 @@ from hpctrain.run_dir.run_dir import RunDir
 # Slow to import, and without an effect that depends on when they are.
 _IMPORTED_AHEAD = re.compile(
     r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
-    r"|hpctrain\.(train|run|parallel|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
+    r"|hpctrain\.(train|run|parallel|compress|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
 )
 
 

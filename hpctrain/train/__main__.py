@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
+from hpctrain.base.importing import importing
 from hpctrain.base.printable import say
 from hpctrain.errors import HpctrainError, Preempted, StoreUnavailableError
 from hpctrain.job.command_line import ParsedArguments, parse
@@ -59,7 +60,8 @@ def _refuse(error: HpctrainError, prints: bool) -> int:
 
 
 def _train(request: ParsedArguments, launcher: Launcher) -> int:
-    from hpctrain.train.deferred_backup import DeferredBackup
+    with importing():
+        from hpctrain.train.deferred_backup import DeferredBackup
 
     backup = DeferredBackup(lambda asks: _load(request, launcher, asks_backup=asks))
     try:
@@ -71,7 +73,8 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
         code = _start_ranks(job, launcher)
         return _train(request, detect_launcher()) if code is None else code
     try:
-        from hpctrain.launch.world import join  # imports NumPy, which must find its threads in the environment
+        with importing():
+            from hpctrain.launch.world import join  # imports NumPy, which must find its threads in the environment
 
         if isinstance(job, HpctrainError):
             world = join()
@@ -93,7 +96,8 @@ def _train(request: ParsedArguments, launcher: Launcher) -> int:
     except HpctrainError as error:
         return _refuse(error, world.group.rank == 0)
     staged = _stage(job, world)
-    from hpctrain.train.run import run_job, run_of
+    with importing():
+        from hpctrain.train.run import run_job, run_of
 
     keep_freed_memory()
     run = run_of(job, world)
@@ -135,7 +139,6 @@ def _start_ranks(job: Job, launcher: Launcher) -> int | None:
 
 def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) -> LoadedJob:
     from hpctrain.launch.supervision import current_orders
-    from hpctrain.run.reporters.exports import check_installed
     from hpctrain.run.start.load import load_continued
 
     loaded = load_continued(
@@ -147,6 +150,8 @@ def _load(request: ParsedArguments, launcher: Launcher, *, asks_backup: bool) ->
         asks_backup=asks_backup,
     )
     if launcher.rank == 0:  # only rank 0 writes metrics
+        from hpctrain.run.reporters.exports import check_installed
+
         check_installed(loaded.job.run.metrics_to)
     return loaded
 

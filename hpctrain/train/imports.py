@@ -12,6 +12,7 @@ _OF_ALL_JOBS = (
     "numpy.random",
     "hpctrain.comm.local.communicator",
     "hpctrain.launch.watchdog",
+    "hpctrain.run.reporters.build",
     "hpctrain.train.run",
 )
 _OF_TORCH_JOBS = (

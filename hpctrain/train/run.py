@@ -19,7 +19,6 @@ from hpctrain.run.start.load import LoadedJob
 from hpctrain.run.timing.pipeline_bubble import find_bubble
 from hpctrain.train.build_trainer import build_trainer
 from hpctrain.train.forecast.memory_check import explained
-from hpctrain.train.initial_weights import load_initial_weights
 from hpctrain.train.resume import first_release_settings, resume, with_order_of
 from hpctrain.train.same_task import check_same_task
 from hpctrain.train.summary import job_summary, run_info
@@ -76,6 +75,8 @@ def _train(run: Run, loaded: LoadedJob, staged: StagedCopies, task: Task | None)
             trainer, checkpoint, changed=job.data.changed, is_newest=only_evaluates or not start.loads_other_run
         )
     elif job.training.initial_weights:
+        from hpctrain.train.initial_weights import load_initial_weights
+
         notes += (load_initial_weights(job.training, trainer.synchronizer, trainer.engine.module, trainer.state),)
     if run.privacy:
         from hpctrain.train.torch_private_job import make_private

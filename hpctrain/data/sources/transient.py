@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import errno
 import socket
-import ssl
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC
 from email.utils import parsedate_to_datetime
-from http.client import responses
 from typing import Any
 
 _ERRNOS = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ETIMEDOUT}
@@ -66,6 +64,9 @@ def as_transient(error: BaseException, *, has_answered: bool) -> Transient | Non
 
     `has_answered`: whether the store has answered before. Until then, an unknown host is a mistake in the URL.
     """
+    import ssl  # slow to import, and only remote files need these two
+    from http.client import responses
+
     causes = [*_causes(error)]
     for cause in causes:
         if isinstance(cause, ssl.SSLCertVerificationError):

@@ -7,9 +7,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hpctrain.job.settings import Data
-from hpctrain.launch.stage.node_cache import Copy, NodeCache
+
+if TYPE_CHECKING:
+    from hpctrain.launch.stage.node_cache import Copy, NodeCache
 
 
 @dataclass(frozen=True)

@@ -15,11 +15,14 @@ import secrets
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hpctrain.base.whole_file import read_json_object, write_json
-from hpctrain.run.backup.store import BackupStore
 from hpctrain.run_dir.identity import RunIdentity
 from hpctrain.run_dir.run_dir import RunDir
+
+if TYPE_CHECKING:
+    from hpctrain.run.backup.store import BackupStore
 
 FORMAT = 1
 _RUN_FOLDER = re.compile(r"([\w-]+)\.(\d{8}T\d{12})\.[0-9a-f]{8}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.base.importing import importing
 from hpctrain.collectives.group import Group
 from hpctrain.data.dataset import Dataset
 from hpctrain.errors import EnvironmentProblem, ModelError, SettingsError
@@ -118,16 +118,11 @@ def import_library(engine: str) -> None:
     """Import the library of `engine`. Raises EnvironmentProblem if it is not installed."""
     if sys.modules.get(engine):
         return
-    was_enabled = gc.isenabled()
-    gc.disable()  # torch creates 165,000 permanent objects: garbage collection takes a tenth of the import
     try:
-        import_module(engine)
+        with importing():
+            import_module(engine)
     except ImportError as error:
         raise EnvironmentProblem(_missing(engine, error)) from error
-    finally:
-        gc.freeze()
-        if was_enabled:
-            gc.enable()
 
 
 def check_lr_factors(factors: Mapping[str, float], model: Any, ranks: RankGroup) -> None:

@@ -88,7 +88,7 @@ def scaled_cnn(settings: Model, shape: Shape, num_outputs: int) -> list[LayerSpe
 def test_a_layer_defined_here_trains_on_tensor_and_domain_ranks_as_in_one_process(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(build._KINDS, "cnn", scaled_cnn)
+    monkeypatch.setattr("hpctrain.models.built_in.cnn.cnn", scaled_cnn)
     size, alone = world.group.size, replace(world, group=world.group.alone())
     sizes = {"input_shape": (1, 8, 8), "num_outputs": 10, "seed": 0, "dtype": "float64"}
     assert "1.weight" in split_model(build.built_in_model(Model(), **sizes), ModelAxes.of_first_rank(tensor=size)).parts

@@ -32,7 +32,7 @@ def restore(folder: Path, num_ranks: int, recorded: str, *given: str) -> tuple[l
 
     with pytest.MonkeyPatch.context() as patch:
         found = FoundBackup(BackupStore(""), "", index)
-        patch.setattr("hpctrain.run.start.evidence.find_backup", lambda *_: questions.append(1) or found)
+        patch.setattr("hpctrain.run.backup.find.find_backup", lambda *_: questions.append(1) or found)
         return run(3, on_rank), len(questions)
 
 
