@@ -235,6 +235,14 @@ def notes_on_override(environ: Mapping[str, str] = os.environ) -> list[str]:
     return []
 
 
+def slurm_cores_per_rank(ranks: int, environ: Mapping[str, str] = os.environ) -> int:
+    """The cores that the Slurm job has for each task; 0 if it names none, or has fewer tasks than `ranks`."""
+    tasks = _number(environ.get("SLURM_NTASKS") or environ.get("SLURM_JOB_NUM_NODES")) or 0
+    if tasks < ranks:
+        return 0
+    return _number(environ.get("SRUN_CPUS_PER_TASK") or environ.get("SLURM_CPUS_PER_TASK")) or 0
+
+
 def for_launcher(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
     """The environment for a launcher that this process starts: its ranks must not inherit the override "none"."""
     return {name: value for name, value in environ.items() if (name, value) != (_OVERRIDE, "none")}

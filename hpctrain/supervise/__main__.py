@@ -19,6 +19,9 @@ from hpctrain.job.arguments import Parser, count, positive
 from hpctrain.job.command_line import parse
 from hpctrain.job.load import validate
 from hpctrain.job.source import JobSource
+from hpctrain.launch.command import (
+    find_mpirun,
+)
 from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes, submitted_job_text
 from hpctrain.launch.user_script import UserScript, split_script
 from hpctrain.supervise.launch import Program
@@ -79,11 +82,16 @@ def _parser() -> Parser:
     return parser
 
 
+def _default_launcher(num_nodes: int, other_python: str) -> str:
+    if num_nodes < 2:
+        return LOCAL
+    mpirun = shutil.which("mpirun") if other_python else find_mpirun()
+    return mpirun or "srun"
+
+
 def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervisor:
     nodes = slurm_nodes()
-    launcher = _command("--launcher", given.launcher) or [
-        LOCAL if len(nodes) < 2 else "mpirun" if shutil.which("mpirun") else "srun"
-    ]
+    launcher = _command("--launcher", given.launcher) or [_default_launcher(len(nodes), given.python)]
     nodes = [] if launcher[0] == LOCAL else nodes
     _check(given, nodes)
     request = parse(script.settings(given.job) if script else given.job)

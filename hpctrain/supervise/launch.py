@@ -13,9 +13,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.launch.environment import LOCAL, for_launcher, supervised
+from hpctrain.launch.command import (
+    MAPPING_POLICY,
+    in_shell,
+    is_srun,
+    launch_command,
+    local_arguments,
+)
+from hpctrain.launch.environment import LOCAL, for_launcher, slurm_cores_per_rank, supervised
 from hpctrain.launch.supervision import Supervision
-from hpctrain.supervise.nodes import step_options
 from hpctrain.supervise.sweep import memory_of, sweep
 
 # Where Open MPI 5 and 4 keep the files of their shared memory, which stay if the launcher is killed.
@@ -69,6 +75,8 @@ class Launch:
         variables = {**program.variables, **supervised(name, files.folder, files.launch, files.memory)}
         self._first_launch = files.launch
         environment = {**for_launcher(), **variables, **_slurm_variables(program, placement)}
+        if len(placement.nodes) > 1 and environment.get(MAPPING_POLICY) == ":oversubscribe":
+            del environment[MAPPING_POLICY]
         command = self._command(program, variables, is_standby=is_standby)
         try:
             self._process = subprocess.Popen(
@@ -85,7 +93,7 @@ class Launch:
         python, *words = program.python
         words += [*(_STANDBY if is_standby else ()), *program.words]
         if self._is_local:
-            return [python, "-m", "hpctrain.local", "-n", str(self.placement.ranks), *words]
+            return [python, *local_arguments(self.placement.ranks), *words]
         memory = memory_of(self._name, self.files.launch)
         return [*_launcher(program, self.placement), *_in_shell([python, *words], variables, memory)]
 
@@ -153,21 +161,21 @@ class ForkServer(Launch):
         self._socket.close()
 
 
-def _is_srun(program: Program) -> bool:
-    return Path(program.launcher[0]).name == "srun"
-
-
 def _launcher(program: Program, placement: RankPlacement) -> list[str]:
-    name, *options = program.launcher
-    if _is_srun(program) and placement.nodes:
-        return [name, *step_options(placement.nodes, placement.ranks), *options]
-    return [name, "-n", str(placement.ranks), *options]
+    cores = slurm_cores_per_rank(placement.ranks)
+    return launch_command(
+        program.launcher,
+        str(placement.ranks),
+        nodes=placement.nodes,
+        has_threads=cores > 1,
+        srun_options=[f"--cpus-per-task={cores}"] if cores else [],
+    )
 
 
 def _slurm_variables(program: Program, placement: RankPlacement) -> dict[str, str]:
     """A step on a lost node, or of a standby launch, holds cores. mpirun starts daemons on all nodes it sees."""
     variables, nodes = {"SLURM_OVERLAP": "1"}, placement.nodes
-    if nodes and not _is_srun(program):
+    if nodes and not is_srun(program.launcher):
         variables |= dict.fromkeys(("SLURM_NODELIST", "SLURM_JOB_NODELIST"), ",".join(nodes))
         variables |= dict.fromkeys(("SLURM_NNODES", "SLURM_JOB_NUM_NODES"), str(len(nodes)))
         variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(placement.ranks))
@@ -187,6 +195,5 @@ def _in_shell(command: Sequence[str], variables: Mapping[str, str], memory: Path
         f"if [ -L {root} ] || {{ [ -e {root} ] && [ ! -O {root} ]; }}",
         f'then echo "hpctrain: {root} on $(uname -n) belongs to another user" >&2; exit 2; fi',
         f"(umask 077 && mkdir -p {memory}) && export {backing}",
-        shlex.join(["exec", *command]),
     ]
-    return ["sh", "-c", "; ".join(lines)]
+    return in_shell(shlex.join(command), lines)

@@ -14,6 +14,9 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
+from hpctrain.launch.command import (
+    step_options,
+)
 from hpctrain.launch.environment import for_launcher, slurm_job_id, slurm_node
 from hpctrain.launch.slurm_hosts import expand_hosts
 
@@ -86,11 +89,6 @@ def still_allocated(nodes: Sequence[str]) -> list[str]:
         return list(nodes)
     allocated = set(expand_hosts(job["NodeList"]))
     return [node for node in nodes if node in allocated]
-
-
-def step_options(nodes: Sequence[str], ranks: int) -> list[str]:
-    """Those of srun for so many ranks on these nodes."""
-    return [f"--nodelist={','.join(nodes)}", f"--nodes={len(nodes)}", f"--ntasks={ranks}"]
 
 
 def step_on_each(nodes: Sequence[str]) -> list[str]:

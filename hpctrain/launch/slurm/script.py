@@ -14,18 +14,17 @@ from pathlib import Path, PurePath
 
 from hpctrain.base.printable import shell_line
 from hpctrain.errors import InputError, Preempted
+from hpctrain.launch.command import (
+    LAUNCHERS,
+    MAPPING_POLICY,
+    is_srun,
+    launch_command,
+)
 from hpctrain.launch.slurm.resources import SlurmResources
 from hpctrain.launch.slurm.site import Site
 from hpctrain.launch.slurm.snapshot import place_in_snapshot
 
-_RANKS_OF_MPIRUN = '-n "${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'
-_LAUNCHERS = {
-    "mpirun": ["mpirun", _RANKS_OF_MPIRUN],
-    "srun": ["srun", "--wait=30"],
-    "srun-pmix": ["srun", "--mpi=pmix", "--wait=30"],
-    "srun-pmi2": ["srun", "--mpi=pmi2", "--wait=30"],
-}
-# --wait: without it, srun lets ranks wait forever for one that was killed.
+_RANKS_OF_MPIRUN = '"${SLURM_NTASKS:-$SLURM_JOB_NUM_NODES}"'
 # Since Slurm 22.05 srun does not take over the cores that sbatch was asked for.
 _CORES_OF_SRUN = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"
 _GPUS_OF_CONTAINER = '"$([ -e /dev/kfd ] && [ ! -e /dev/nvidiactl ] && echo --rocm || echo --nv)"'
@@ -37,7 +36,7 @@ _GPU_BINDING = r"--gpu-bind|--tres-bind|allow-task-sharing"
 _INTERFACES = ("OMPI_MCA_btl_tcp_if_include", "FI_TCP_IFACE", "NCCL_SOCKET_IFNAME")
 _SPREAD = (
     "# A variable of the submitting shell, for tests with more ranks than cores, would keep all ranks on one node.",
-    '[ "$PRTE_MCA_rmaps_default_mapping_policy" != :oversubscribe ] || unset PRTE_MCA_rmaps_default_mapping_policy',
+    f'[ "${MAPPING_POLICY}" != :oversubscribe ] || unset {MAPPING_POLICY}',
 )
 _IN_THIS_JOB = (
     "# Ranks get this environment, also after sbatch --export=NONE. Slurm's commands mean this cluster.",
@@ -117,7 +116,7 @@ def render(batch: SlurmResources, site: Site) -> str:
         **{f"@{name}@\n": "".join(f"{line}\n" for line in lines) for name, lines in blocks.items()},
         "@LOGIN@": " -l" if site.modules else "",  # in a batch shell the command `module` may be undefined
         "@RUNS@": quoted(str(_runs(site))),
-        "@LAUNCHER@": " ".join(word for word in launcher(batch, site) if word != _RANKS_OF_MPIRUN),
+        "@LAUNCHER@": " ".join(launcher(batch, site, with_ranks=False)),
         "@SUPERVISOR@": " ".join(_supervisor(batch)),
         "@SCRIPT@": f" -- python {_script(batch)}" if batch.script else "",
         "@JOB_FILE@": "" if batch.script else "[JOB.toml] ",
@@ -281,7 +280,7 @@ def environment(batch: SlurmResources, site: Site) -> Iterator[str]:
     yield from (f"export {variable}={quoted(site.interface)}" for variable in _INTERFACES if site.interface)
     yield from _IN_THIS_JOB
     # A plain srun takes the site's MpiDefault, which may be pmi2.
-    plugins = re.findall(r"--mpi[= ](\S+)", " ".join([*_LAUNCHERS[name], *options]))
+    plugins = re.findall(r"--mpi[= ](\S+)", " ".join([*LAUNCHERS[name], *options]))
     if name != "mpirun" and plugins[-1:] in ([], ["pmi2"]):
         mpichversion = " ".join([*_container(batch, site), "mpichversion"])
         yield _SHORT_ADDRESSES.format(mpichversion=mpichversion)
@@ -342,17 +341,17 @@ def _snapshot(batch: SlurmResources, site: Site) -> Iterator[str]:
         yield f'set -- "$code"/{quoted(PurePath(batch.job).name)} "$@"'
 
 
-def launcher(batch: SlurmResources, site: Site) -> Iterator[str]:
-    """The parts of the command that starts the ranks, inside the job."""
-    name, *options = shlex.split(site.launcher)
-    yield from _LAUNCHERS[name]
-    if name != "mpirun":
-        yield _CORES_OF_SRUN
-        if re.search(_GPUS_PER_TASK, given := _given_options(site)) and not re.search(_GPU_BINDING, given):
-            yield "--gpu-bind=none"
-    elif batch.cores_per_rank > 1 and not any(re.match("--?(bind-to|map-by)", option) for option in options):
-        yield "--bind-to none"  # a rank may use all its cores, and not just the first
-    yield from map(quoted, options)  # last, so that they replace those of srun above
+def launcher(batch: SlurmResources, site: Site, *, with_ranks: bool = True) -> Iterator[str]:
+    """The parts of the command that starts the ranks, inside the job. A supervisor adds their number itself."""
+    words = shlex.split(site.launcher)
+    ranks = _RANKS_OF_MPIRUN if with_ranks and not is_srun(words) else ""
+    srun_options = [_CORES_OF_SRUN]
+    given = _given_options(site)
+    if re.search(_GPUS_PER_TASK, given) and not re.search(_GPU_BINDING, given):
+        srun_options.append("--gpu-bind=none")
+    yield from launch_command(
+        words, ranks, has_threads=batch.cores_per_rank > 1, srun_options=srun_options, quote=quoted
+    )
     yield from _container(batch, site)
 
 

@@ -20,15 +20,17 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.problem import settings_error
 from hpctrain.job.sections.section import Section, Words
+from hpctrain.launch.command import (
+    LAUNCHERS,
+)
 
 SITES = Path("slurm/sites")
 _EXAMPLES = Path(__file__).with_name("sites")
-_LAUNCHERS = ("mpirun", "srun", "srun-pmix", "srun-pmi2")
 
 
 def _launch_command(text: str) -> str:
     words = shlex.split(text)  # raises ValueError for an open quote
-    if not words or words[0] not in _LAUNCHERS or "$" in text:
+    if not words or words[0] not in LAUNCHERS or "$" in text:
         raise ValueError(text)
     return text
 
@@ -37,7 +39,7 @@ Word = Annotated[str, Field(pattern=r"^\S*$"), Words("text without spaces")]
 LaunchCommand = Annotated[
     str,
     AfterValidator(_launch_command),
-    Words(f'one of {", ".join(_LAUNCHERS)}, and then any options without variables, e.g. "srun --mpi=cray_shasta"'),
+    Words(f'one of {", ".join(LAUNCHERS)}, and then any options without variables, e.g. "srun --mpi=cray_shasta"'),
 ]
 
 

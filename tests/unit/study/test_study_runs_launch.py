@@ -71,7 +71,7 @@ def test_who_interrupts_a_run_ends_it_and_all_that_it_started(tmp_path: Path) ->
 def test_the_mpirun_beside_this_python_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch_module, "find_spec", lambda name: object())
     (tmp_path / "mpirun").touch()
-    assert f" {tmp_path}/mpirun --bind-to none -n {{ranks}}" in find_launcher(tmp_path / "python")
+    assert f" {tmp_path}/mpirun -n {{ranks}} --bind-to none" in find_launcher(tmp_path / "python")
     monkeypatch.setenv("PATH", str(tmp_path / "empty"))
     with pytest.raises(EnvironmentProblem, match=r"there is no mpirun next to .* or in PATH"):
         find_launcher(tmp_path / "elsewhere" / "python")
