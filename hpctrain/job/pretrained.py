@@ -13,7 +13,7 @@ from hpctrain.job.settings import Job
 OF_PRETRAINED = frozenset(
     {
         *(f"data.{key}" for key in ("source", "path", "test_path", "test_fraction", "split_seed", "text", "target")),
-        *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment")),
+        *(f"data.{key}" for key in ("max_tokens", "packing", "chat_template", "cache_dir", "augment", "encoding")),
         *("model.pretrained", "model.revision", "model.pretrained_key", "model.lora", "model.options"),
     }
 )

@@ -11,6 +11,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
+from hpctrain.base.text import TextError, read_text
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import nearest, nearest_setting, sections, written
 from hpctrain.job.limits import too_large_to_show
@@ -171,14 +172,11 @@ def _packaged() -> tuple[str, str, str]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8-sig")
+        return read_text(path)
     except FileNotFoundError:
         raise SettingsError(f"job file {path} not found (in {Path.cwd()}){_others(path)}") from None
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        is_wide = error.object.startswith((b"\xff\xfe", b"\xfe\xff"))  # as PowerShell writes files
-        found = "it is UTF-16" if is_wide else f"line {line} has the byte {error.object[error.start]:#x}"
-        raise SettingsError(f"job file {path} is not UTF-8 text: {found}; save it as UTF-8") from None
+    except TextError as error:
+        raise SettingsError(f"job file {path}, {error}") from None
     except OSError as error:
         raise SettingsError(f"job file {path} cannot be read: {error.strerror}") from None
 

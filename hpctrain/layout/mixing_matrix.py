@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.text import read_text
 from hpctrain.errors import SettingsError
 
 # Tolerance for sums; smaller weights count as 0.
@@ -130,7 +131,7 @@ def _read_npy(path: Path) -> np.ndarray:
 
 def _read_text(path: Path) -> np.ndarray:
     rows: list[list[float]] = []
-    for number, line in enumerate(path.read_text(encoding="utf-8-sig").splitlines(), start=1):
+    for number, line in enumerate(read_text(path).splitlines(), start=1):
         words = re.split(r"\s*,\s*|\s+", line.partition("#")[0].strip())
         if words == [""]:
             continue

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import bz2
-import codecs
 import csv
 import gzip
-import io
 import json
 import lzma
 import sysconfig
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
+from hpctrain.base.text import TextError, decode_lines
 from hpctrain.data.sources.files import Place, parts_below, place_of
 from hpctrain.data.sources.stdlib import library_files
 from hpctrain.errors import DataError
@@ -25,6 +24,8 @@ from hpctrain.job.pretrained import ENDINGS
 
 _BLOCK_RECORDS, _BLOCK_CHARACTERS = 256, 2**18
 _UNPACK: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
+
+Lines = Iterator[tuple[int, str]]  # each with its number
 
 
 @dataclass(frozen=True)
@@ -91,18 +92,31 @@ def corpus_files(source: str, path: str, held_out: str = "") -> list[Place]:
     return files
 
 
-def blocks_of(source: str, files: Sequence[Place], *, by_line: bool) -> Iterator[list[CorpusRecord]]:
+def blocks_of(
+    source: str,
+    files: Sequence[Place],
+    *,
+    by_line: bool,
+    encoding: str = "",
+    note: Callable[[str], None] = lambda remark: None,
+) -> Iterator[list[CorpusRecord]]:
     """The same on every rank. Raises DataError.
 
     Plain text has the field "text": a line, or else a piece of a file, with the fields "begins" and "ends".
+    `encoding` is data.encoding, and `note` is told of each file whose encoding is inferred.
     """
     for file in files:
         with reading(file):
+            numbered = _numbered(file, encoding, note, newline="" if source == "csv" else None)
             if source in ("text", "stdlib") and not by_line:
-                yield from ([piece] for piece in _pieces(file))
+                yield from ([piece] for piece in _pieces(file, numbered))
                 continue
             block: list[CorpusRecord] = []
-            for record in {"jsonl": _json, "parquet": _parquet, "csv": _csv}.get(source, _lines)(file):
+            if source == "parquet":
+                records = _parquet(file)
+            else:
+                records = {"jsonl": _json, "csv": _csv}.get(source, _lines)(file, numbered)
+            for record in records:
                 block.append(record)
                 if len(block) == _BLOCK_RECORDS:
                     yield block
@@ -116,41 +130,28 @@ def reading(file: Place) -> Iterator[None]:
     """Context that raises DataError for a file that is unreadable or damaged."""
     try:
         yield
+    except TextError as error:
+        raise DataError(f"{file}, {error}") from None
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError, csv.Error) as error:
         raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
 
 
-@contextmanager
-def _open(file: Place, newline: str | None) -> Iterator[TextIO]:
+def _numbered(file: Place, encoding: str, note: Callable[[str], None], newline: str | None) -> Lines:
     with file.open("rb") as raw:
         binary = next((unpack(raw) for magic, unpack in _UNPACK.items() if raw.peek().startswith(magic)), raw)
-        is_wide = binary.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-        with io.TextIOWrapper(binary, "utf-16" if is_wide else "utf-8-sig", "surrogateescape", newline) as text:
-            yield text
+        yield from enumerate(decode_lines(binary, encoding, lambda remark: note(f"{file}: {remark}"), newline), 1)
 
 
-def _numbered(file: Place, newline: str | None = None) -> Iterator[tuple[int, str]]:
-    with _open(file, newline) as text:
-        for number, line in enumerate(text, 1):
-            try:
-                is_text = b"\0" not in line.encode()
-            except UnicodeEncodeError:
-                is_text = False
-            if not is_text:
-                raise DataError(f"{file}, line {number} is not UTF-8 text: save it as UTF-8, or check data.source")
-            yield number, line.removeprefix("\ufeff")  # also where files were joined
-
-
-def _lines(file: Place) -> Iterator[CorpusRecord]:
-    for number, line in _numbered(file):
+def _lines(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
+    for number, line in numbered:
         if line.strip():
             yield CorpusRecord(f"{file}, line {number}", {"text": line.rstrip("\n")})
 
 
-def _pieces(file: Place) -> Iterator[CorpusRecord]:
+def _pieces(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
     lines: list[str] = []
     length, first = 0, 1
-    for number, line in _numbered(file):
+    for number, line in numbered:
         if length >= _BLOCK_CHARACTERS:
             yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": False})
             lines, length, first = [], 0, number
@@ -160,19 +161,20 @@ def _pieces(file: Place) -> Iterator[CorpusRecord]:
         yield CorpusRecord(f"{file}, line {first}", {"text": "".join(lines), "begins": first == 1, "ends": True})
 
 
-def _json(file: Place) -> Iterator[CorpusRecord]:
-    lines = ((number, line) for number, line in _numbered(file) if line.strip())
-    if (first := next(lines, None)) is None:
+def _json(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
+    filled = ((number, line) for number, line in numbered if line.strip())
+    if (first := next(filled, None)) is None:
         return
-    if first[1].lstrip().startswith("[") or first[1].strip() == "{":
-        yield from _json_document(file)
+    first_number, first_line = first
+    if first_line.lstrip().startswith("[") or first_line.strip() == "{":
+        yield from _json_document(file, "\n" * (first_number - 1) + first_line + "".join(line for _, line in numbered))
     else:
-        yield from (CorpusRecord(f"{file}, line {number}", line) for number, line in chain([first], lines))
+        yield from (CorpusRecord(f"{file}, line {number}", line) for number, line in chain([first], filled))
 
 
-def _json_document(file: Place) -> Iterator[CorpusRecord]:
+def _json_document(file: Place, text: str) -> Iterator[CorpusRecord]:
     """An array of objects, or indented objects one after the other."""
-    text, decoder = "".join(line for _, line in _numbered(file)), json.JSONDecoder()
+    decoder = json.JSONDecoder()
     is_array = text.lstrip().startswith("[")
     position, counted, line = text.index("[") + 1 if is_array else 0, 0, 1
     while True:
@@ -198,9 +200,9 @@ def _parquet(file: Place) -> Iterator[CorpusRecord]:
         yield from (CorpusRecord(f"{file}, row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _csv(file: Place) -> Iterator[CorpusRecord]:
+def _csv(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
     """The first line has the names, and shows the delimiter."""
-    lines = (line for _, line in _numbered(file, newline=""))
+    lines = (line for _, line in numbered)
     header = next(lines, "")
     csv.field_size_limit(2**31 - 1)
     rows = csv.reader(chain([header], lines), delimiter=max(",;\t|", key=header.count), strict=True)

@@ -76,6 +76,9 @@ class TextTask(PretrainedTask):
         key = [type(self).__name__, rules, tokenizer.special_tokens_map, data.source, data.text, data.target, by_line]
         if self.commit:  # `rules` lacks some of the tokenizer's config, such as the side on which it cuts
             key.append(self.commit)
+        if data.encoding:
+            key.append(data.encoding)
+        inferred: list[str] = []
         cache = Path(data.cache_dir or Path(HF_HOME, "hpctrain"))
         if self.access:
             cache = ranks.collect(lambda: cache if ranks.rank else _private_cache(cache))[0]
@@ -87,13 +90,13 @@ class TextTask(PretrainedTask):
                 names = ", ".join(file.name for file in files[:5]) + ", ..." * (len(files) > 5)
                 self.report.append(f"{len(files):,} files of {path} are read as one corpus: {names}")
             first = ranks.collect(lambda: [] if ranks.rank else first_fields(files, path))[0]
-            blocks = blocks_of(data.source, files, by_line=by_line)
+            blocks = blocks_of(data.source, files, by_line=by_line, encoding=data.encoding, note=inferred.append)
             return tokenised(
                 files, blocks, lambda block: encode(block, first), key=[*key, *settings], cache=cache, ranks=ranks
             )
 
         def first_fields(files: Sequence[Place], path: str) -> list[str]:
-            if not (block := next(blocks_of(data.source, files, by_line=by_line), None)):
+            if not (block := next(blocks_of(data.source, files, by_line=by_line, encoding=data.encoding), None)):
                 raise DataError(f"{path} is empty")
             return [name for name, value in block[0].fields().items() if value is not None]
 
@@ -107,4 +110,6 @@ class TextTask(PretrainedTask):
 
         train = corpus(data.path, data.test_path)
         self.fingerprint["tokens"] = train.checksum
-        return train, corpus(data.test_path) if data.test_path else train
+        test = corpus(data.test_path) if data.test_path else train
+        self.report += inferred[:5]  # a corpus may have thousands of files
+        return train, test

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
+from hpctrain.base.text import decode
 from hpctrain.base.whole_file import write_json
 from hpctrain.errors import AuthenticationError, InputError
 from hpctrain.security.cipher import SecretKey, cobblestone
@@ -67,7 +68,7 @@ class KeySource:
             with open(self.file, "rb") as file:
                 if (mode := os.fstat(file.fileno()).st_mode) & 0o066:
                     raise InputError(f"others can read or write {self} ({stat.filemode(mode)}): chmod 600 it")
-                return file.read(_MOST_BYTES).decode(errors="replace")
+                return decode(file.read(_MOST_BYTES), errors="replace")  # an error would show a byte of the key
         except OSError as error:
             if _KEY.search(self.file):
                 raise InputError("the name of a key file is expected, but this looks like a key itself") from None
@@ -82,7 +83,7 @@ class KeySource:
             raise InputError(f"{self} has not ended within {_COMMAND_SECONDS} s: it must ask no question") from None
         if done.returncode:
             raise InputError(f"{self} ended with code {done.returncode}: run it in a shell to see its messages")
-        return done.stdout.decode(errors="replace")
+        return decode(done.stdout, errors="replace")
 
 
 def write_wrapped(folder: Path, key: SecretKey, source: KeySource) -> None:

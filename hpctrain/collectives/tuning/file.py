@@ -24,6 +24,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import whole_file
 from hpctrain.collectives.tuning.shape import Shape
 from hpctrain.collectives.tuning.table import TuningTable
@@ -59,7 +60,7 @@ def read(path: Path, known: Collection[str]) -> tuple[TuningTable, ...]:
 
 def _tables(path: Path) -> tuple[TuningTable, ...]:
     try:
-        content = json.loads(path.read_text(encoding="utf-8-sig"))
+        content = json.loads(read_text(path))
     except OSError as error:
         raise SettingsError(f"the tuning file {path} cannot be read (in {Path.cwd()}): {error.strerror}") from error
     except (ValueError, RecursionError) as error:

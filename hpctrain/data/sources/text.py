@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
+from hpctrain.base.text import marked_encoding
 from hpctrain.data.order import Indices
 from hpctrain.data.sources.catalog import Catalog, PackedList, changed_file, note_progress
 from hpctrain.data.sources.files import (
@@ -108,8 +108,9 @@ def open_source(options: SourceOptions) -> Text:
         check_format(file, content, "text")
         if is_compressed:
             contents[number], sizes[number] = content, len(content)
-        if content[:2].tobytes() in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
-            notes.append(f"{file} is in UTF-16, and the model learns its bytes: save it as UTF-8")
+        encoding = marked_encoding(content[:4].tobytes())
+        if encoding not in ("", "utf-8-sig"):
+            notes.append(f"{file} is in {encoding.upper()}, and the model learns its bytes: save it as UTF-8")
     text = Text(str(path), files, sizes, options.context, contents)
     text.notes += tuple(notes[:1])
     return text

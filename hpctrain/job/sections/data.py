@@ -103,7 +103,7 @@ class Data(Section):
         "", description="csv: the decimal mark; the other one may then separate thousands; empty: detected"
     )
     encoding: Annotated[str, AfterValidator(_encoding), Words('an encoding, such as "cp1252" or "shift_jis"')] = Field(
-        "", description="csv: encoding of the text; empty: UTF-8, UTF-16 or Windows-1252, detected"
+        "", description="csv, and texts of task.kind: their encoding; empty: UTF-8, UTF-16 or Windows-1252, detected"
     )
     skip_lines: int = Field(
         0, ge=0, le=10**9, description="csv: lines to skip at the beginning of a file; most titles are detected"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from hpctrain.base.text import read_text
 from hpctrain.base.url import without_credentials
 from hpctrain.errors import InputError
 
@@ -19,7 +20,7 @@ _SECRET_OPTION = re.compile(
 def text_for_script(job: str) -> str:
     """The text of this job file. Raises InputError with the reason if a batch script must not hold it."""
     try:
-        text = Path(job).read_text(encoding="utf-8-sig")
+        text = read_text(Path(job))
     except (OSError, ValueError) as error:
         raise InputError(f"it cannot be read: {error}") from None
     if (num_bytes := len(text.encode())) > _MAX_BYTES:

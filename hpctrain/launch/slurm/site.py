@@ -16,6 +16,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, ValidationError
 
+from hpctrain.base.text import read_text
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.problem import settings_error
@@ -75,7 +76,7 @@ def load_site(name: str) -> Site:
         return Site()
     path = Path(name) if name.endswith(".toml") else _profiles().get(name, SITES / f"{name}.toml")
     try:
-        table = tomllib.loads(path.read_text(encoding="utf-8"))
+        table = tomllib.loads(read_text(path))
     except FileNotFoundError:
         raise SettingsError(_unknown(name)) from None
     except (OSError, ValueError) as error:  # not readable; not UTF-8; not TOML
@@ -121,7 +122,7 @@ def _profiles() -> dict[str, Path]:
 def _has_tables(path: Path) -> bool:
     """Whether it is a job file, pyproject.toml or the like. A file that cannot be read may be a profile with a typo."""
     try:
-        return any(isinstance(value, dict) for value in tomllib.loads(path.read_text(encoding="utf-8")).values())
+        return any(isinstance(value, dict) for value in tomllib.loads(read_text(path)).values())
     except (OSError, ValueError):
         return False
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from hpctrain.base.text import read_text
 from hpctrain.base.whole_file import link_or_copy
 from hpctrain.checkpoint import best, manifest
 from hpctrain.checkpoint.folder import Folder
@@ -177,6 +178,6 @@ class Uploader:
 
 def _text(path: Path) -> str:
     try:
-        return path.read_text("utf-8")
+        return read_text(path)
     except FileNotFoundError:
         return ""

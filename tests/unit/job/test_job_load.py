@@ -260,10 +260,9 @@ def test_an_unreadable_file(write: Write, tmp_path: Path) -> None:
     assert complaint(tmp_path) == f"job file {tmp_path} cannot be read: Is a directory"
     Path("latin.toml").write_bytes("name = 'ö'".encode("latin-1"))
     assert (
-        complaint("latin.toml") == "job file latin.toml is not UTF-8 text: line 1 has the byte 0xf6; save it as UTF-8"
+        complaint("latin.toml")
+        == "job file latin.toml, line 1 cannot be decoded as UTF-8 (byte 0xf6): save the file as UTF-8"
     )
-    Path("wide.toml").write_text("[run]", "utf-16")
-    assert "it is UTF-16; save it as UTF-8" in complaint("wide.toml")
     for line, name in (("seed =\u00a03", "no-break space"), ("name = \u201ca\u201d", "left double quotation mark")):
         Path("pasted.toml").write_text(f"[run]\n{line}", "utf-8")
         assert f"it has a {name}" in complaint("pasted.toml")

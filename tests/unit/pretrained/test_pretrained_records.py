@@ -57,7 +57,7 @@ def test_parquet(tmp_path):
     [
         (f'{LINES}\n{{"text": '.encode(), "a, line 4 is not JSON"),
         (f"{LINES}3".encode(), "a, line 3 is 3, but must be an object"),
-        (LINES.encode() + b'{"text": "\xe9"}', "a, line 3 is not UTF-8"),
+        (LINES.encode() + b'{"text": "\xe9"}', "a, line 3 is not in UTF-8 .*but line 1 seems to be"),
         (json.dumps(RECORDS)[:-1].encode(), "it may be cut off"),
         (gzip.compress(LINES.encode())[:-9], "a cannot be read: Compressed file ended"),
     ],
