@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any
 
 from hpctrain.job.problem import Rule
-
-StrategyName = Literal["all_reduce", "central", "parameter_server", "hogwild", "gossip", "local_sgd", "diloco", "auto"]
 
 
 @dataclass(frozen=True)

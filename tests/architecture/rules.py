@@ -280,6 +280,8 @@ def the_loop_names_no_strategy(codebase: Codebase) -> Iterator[str]:
 def strategies_are_named_in_three_files(codebase: Codebase) -> Iterator[str]:
     """What a job must know of a strategy, what it sends and how it works: whoever adds one looks nowhere else."""
     for module in codebase.modules:
+        if module.name == Parallel.__module__:  # the setting lists its values
+            continue
         for node in ast.walk(module.tree) if module.name not in NAMING_STRATEGIES else ():
             if isinstance(node, ast.Constant) and node.value in STRATEGIES - OTHER_MEANINGS:
                 yield f'{module.name}:{node.lineno}: what depends on "{node.value}" belongs in job/strategies.py'

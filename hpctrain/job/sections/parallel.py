@@ -8,7 +8,8 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field
 
 from hpctrain.job.sections.section import FilePath, Section, Words
-from hpctrain.job.strategies import StrategyName
+
+StrategyName = Literal["all_reduce", "central", "parameter_server", "hogwild", "gossip", "local_sgd", "diloco", "auto"]
 
 Axis = Literal["tensor", "domain", "experts", "data", "pipeline"]
 OF_AUTO = ("allow_approximate", "trial_seconds")
