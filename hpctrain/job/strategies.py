@@ -1,7 +1,7 @@
 """The strategies of data parallelism by name, with the facts that a job needs about each.
 
 The implementation of a strategy is in `parallel/data/strategies.py`, and its communication in `costs/strategy.py`. Only
-these three files contain the names of strategies: all other code that depends on a strategy uses the facts here.
+these three files and the setting name strategies: all other code that depends on a strategy uses the facts here.
 """
 
 from __future__ import annotations

@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.open_contexts import OpenContexts
-from hpctrain.parallel.partial_state import in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
+from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
 from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
 
 if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_state import TorchState
-    from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.parallel.plan import Plan
+    from hpctrain.parallel.trainable import LoopState, SplitLayers, Trainable
+
+
+class StateHolder(Protocol):
+    """The members of a `Synchronizer` that hold the state of its model."""
+
+    plan: Plan
+    parts: PartsByName
+    loop_state: LoopState | None
+    layers: SplitLayers | None
+    serves_loop: bool
+
+    @property
+    def trainable(self) -> Trainable: ...
+
+    @property
+    def trained(self) -> Sequence[str]: ...
 
 
 class DistributedState:
@@ -26,7 +43,7 @@ class DistributedState:
         gathering: the contexts of `consensus` in which this rank has weights of others.
     """
 
-    def __init__(self, synchronizer: Synchronizer, tied: TiedWeights) -> None:
+    def __init__(self, synchronizer: StateHolder, tied: TiedWeights) -> None:
         self._synchronizer, self._tied = synchronizer, tied
         self._plan, self._trainable, self._parts = synchronizer.plan, synchronizer.trainable, synchronizer.parts
         self.gathering, self._agreeing = OpenContexts(), OpenContexts()

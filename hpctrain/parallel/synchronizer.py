@@ -47,6 +47,7 @@ from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record
 from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.trainable import (
     BackwardHooks,
+    FrozenParameters,
     LoopGradients,
     LoopState,
     Notes,
@@ -58,7 +59,6 @@ from hpctrain.parallel.trainable import (
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel
-    from hpctrain.parallel.adapters.torch_unfreezing import Unfreezing
     from hpctrain.parallel.pipeline.torch_passes import TorchChunks
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
     from hpctrain.privacy.torch_dp_sgd import DpSgd
@@ -114,7 +114,7 @@ class Synchronizer:
         self._clip_norm = clip_norm
         self.parts = by_every_name(model, plan.parts)
         self.loop_state: LoopState | None = None
-        self.unfreezing: Unfreezing | None = None
+        self.unfreezing: FrozenParameters | None = None
         self.privacy: DpSgd | None = None
         self.num_steps = 0
         self.measures_norm = False

@@ -152,6 +152,14 @@ class BackwardHooks:
     raised: Callable[[], None]
 
 
+class FrozenParameters(Protocol):
+    """Watches the parameters that were frozen in `distribute`; see `Unfreezing`."""
+
+    def catch_up(self) -> bool: ...
+
+    def remove(self) -> None: ...
+
+
 class LoopState(Protocol):
     """Makes the state of a model and its optimizers look like that of one process to the user's loop."""
 

@@ -50,7 +50,7 @@ from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_clea
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.parallel.gradient_average import GradientAverage
 
 
 class TorchTrainable:
@@ -329,7 +329,7 @@ class TorchTrainable:
             parameter.grad = gradient
 
     def serve_loop(
-        self, model: torch.nn.Module, synchronizer: Synchronizer, *, are_whole: bool
+        self, model: torch.nn.Module, synchronizer: GradientAverage, *, are_whole: bool
     ) -> TypedGradients | None:
         """Unless they `are_whole`, each `p.grad` of `model` is a `GradientPart` from now on."""
         plan = synchronizer.plan

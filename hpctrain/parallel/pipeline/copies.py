@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from hpctrain.parallel.memory import is_torch
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.pipeline.torch_stage import LoopStage
+    from hpctrain.parallel.pipeline.own_stage import OwnStage
 
 
-def copies_in_stages(model: Any) -> list[tuple[Any, LoopStage]]:
+def copies_in_stages(model: Any) -> list[tuple[Any, OwnStage]]:
     """Those among `model` and its submodules, each with the stage of its original, which is still distributed."""
     if not is_torch(model):
         return []

@@ -26,7 +26,7 @@ from hpctrain.torch_support.tracing.torch_init_recorder import exchange
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.pipeline.torch_stage import LoopStage
+    from hpctrain.parallel.pipeline.own_stage import OwnStage
 
 Function = Callable[..., Any]
 Compute = Callable[[Function, tuple[Any, ...], Mapping[str, Any]], Any]
@@ -59,7 +59,7 @@ class OfOtherStage(TensorPart):
     precedence = 100
     weights_name: str
     real_device: torch.device
-    stage: ref[LoopStage] | None = None
+    stage: ref[OwnStage] | None = None
     is_copy: bool = False
     own_terms: torch.Tensor | None = None
     own_elements: torch.Tensor | None = None
@@ -262,20 +262,20 @@ def filled(tensor: torch.Tensor, dtype: torch.dtype, number: float) -> torch.Ten
     return torch.full((), number, dtype=dtype, device=tensor.device).expand(tensor.shape)
 
 
-def stage_of(module: torch.nn.Module) -> LoopStage | None:
+def stage_of(module: torch.nn.Module) -> OwnStage | None:
     """This rank's stage of a module, or of its original; None if it has all parameters."""
     stages = (p.stage() for p in module.parameters() if isinstance(p, OfOtherStage) and p.stage)
     return next(stages, None)
 
 
-def shape_only(tensor: torch.Tensor, name: str, stage: ref[LoopStage] | None = None) -> torch.Tensor:
+def shape_only(tensor: torch.Tensor, name: str, stage: ref[OwnStage] | None = None) -> torch.Tensor:
     """Stands for a tensor like this one that another stage computes; `name` is used in messages."""
     result = _shape_of(tensor)
     OfOtherStage.mark(result, weights_name=name, real_device=tensor.device, stage=stage)
     return result
 
 
-def give_away(tensor: torch.Tensor, name: str, stage: ref[LoopStage] | None = None, *, is_copy: bool = False) -> None:
+def give_away(tensor: torch.Tensor, name: str, stage: ref[OwnStage] | None = None, *, is_copy: bool = False) -> None:
     """Free the values of a parameter or buffer of another stage; `name` is used in messages."""
     leave_without_memory(tensor)
     if not is_copy:

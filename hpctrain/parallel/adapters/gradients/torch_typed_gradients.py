@@ -34,7 +34,7 @@ from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
 from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
-    from hpctrain.parallel.synchronizer import Synchronizer
+    from hpctrain.parallel.gradient_average import GradientAverage
 
 _OF_SERVERS = (
     "with read_gradients=False only the parameter servers get the mean gradient, so the loop cannot use p.grad, or add "
@@ -94,7 +94,7 @@ class TypedGradients:
         places: Mapping[torch.Tensor, tuple[str, ParameterPlace]],
         parts: Sequence[OwnedPart],
         gradients: Gradients,
-        synchronizer: Synchronizer,
+        synchronizer: GradientAverage,
     ) -> None:
         """All ranks.
 

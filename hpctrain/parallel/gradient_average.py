@@ -1,0 +1,30 @@
+"""`GradientAverage`: what the gradients in a user's loop ask of the `Synchronizer` that averages them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from hpctrain.parallel.plan import Plan
+
+
+class GradientAverage(Protocol):
+    """`Synchronizer` describes the members."""
+
+    plan: Plan
+
+    @property
+    def has_passes(self) -> bool: ...
+
+    @property
+    def is_sending(self) -> bool: ...
+
+    @property
+    def tied_elsewhere(self) -> set[str]: ...
+
+    @property
+    def counted_elsewhere(self) -> set[str]: ...
+
+    def means(self) -> Sequence[Any]: ...
+
+    def restart(self, *, is_used: bool) -> None: ...
