@@ -7,6 +7,7 @@ import csv
 import gzip
 import json
 import lzma
+import re
 import sysconfig
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -206,6 +207,8 @@ def _csv(file: Place, numbered: Lines) -> Iterator[CorpusRecord]:
     header = next(lines, "")
     csv.field_size_limit(2**31 - 1)
     rows = csv.reader(chain([header], lines), delimiter=max(",;\t|", key=header.count), strict=True)
+    if re.fullmatch(r"sep=.\s*", header):  # a line for Excel, above the names
+        next(rows)
     names = [name.strip() for name in next(rows, [])]
     try:
         for row in (row for row in rows if any(cell.strip() for cell in row)):

@@ -36,8 +36,9 @@ def read(source, path, content):
         ("jsonl", json.dumps(RECORDS, indent=1).encode()),
         ("jsonl", "\n".join(json.dumps(record, indent=1) for record in RECORDS).encode()),
         ("csv", 'text;label\r\néén\u2028;a\r\n\r\n"two, ""2""";b\r\n'.encode("utf-8-sig")),
+        ("csv", 'sep=;\ntext;label\néén\u2028;a\n"two, ""2""";b\n'.encode()),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_forms_of_a_file(tmp_path, source, content):
     assert read(source, tmp_path / "a", content) == RECORDS
