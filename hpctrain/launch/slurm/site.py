@@ -16,19 +16,20 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field, ValidationError
 
+from hpctrain.base.text import read_text
 from hpctrain.errors import SettingsError
 from hpctrain.job.describe import expected, nearest, written
 from hpctrain.job.problem import settings_error
 from hpctrain.job.sections.section import Section, Words
+from hpctrain.launch.command import LAUNCHERS
 
 SITES = Path("slurm/sites")
 _EXAMPLES = Path(__file__).with_name("sites")
-_LAUNCHERS = ("mpirun", "srun", "srun-pmix", "srun-pmi2")
 
 
 def _launch_command(text: str) -> str:
     words = shlex.split(text)  # raises ValueError for an open quote
-    if not words or words[0] not in _LAUNCHERS or "$" in text:
+    if not words or words[0] not in LAUNCHERS or "$" in text:
         raise ValueError(text)
     return text
 
@@ -37,7 +38,7 @@ Word = Annotated[str, Field(pattern=r"^\S*$"), Words("text without spaces")]
 LaunchCommand = Annotated[
     str,
     AfterValidator(_launch_command),
-    Words(f'one of {", ".join(_LAUNCHERS)}, and then any options without variables, e.g. "srun --mpi=cray_shasta"'),
+    Words(f'one of {", ".join(LAUNCHERS)}, and then any options without variables, e.g. "srun --mpi=cray_shasta"'),
 ]
 
 
@@ -73,7 +74,7 @@ def load_site(name: str) -> Site:
         return Site()
     path = Path(name) if name.endswith(".toml") else _profiles().get(name, SITES / f"{name}.toml")
     try:
-        table = tomllib.loads(path.read_text(encoding="utf-8"))
+        table = tomllib.loads(read_text(path))
     except FileNotFoundError:
         raise SettingsError(_unknown(name)) from None
     except (OSError, ValueError) as error:  # not readable; not UTF-8; not TOML
@@ -119,7 +120,7 @@ def _profiles() -> dict[str, Path]:
 def _has_tables(path: Path) -> bool:
     """Whether it is a job file, pyproject.toml or the like. A file that cannot be read may be a profile with a typo."""
     try:
-        return any(isinstance(value, dict) for value in tomllib.loads(path.read_text(encoding="utf-8")).values())
+        return any(isinstance(value, dict) for value in tomllib.loads(read_text(path)).values())
     except (OSError, ValueError):
         return False
 

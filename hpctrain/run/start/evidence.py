@@ -11,13 +11,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from hpctrain.base.text import read_text
 from hpctrain.base.url import has_hidden_credentials
 from hpctrain.base.whole_file import read_json_object
 from hpctrain.checkpoint import best, manifest
 from hpctrain.errors import DataError, SettingsError
-from hpctrain.run.backup.find import find_backup, is_missing
 from hpctrain.run.backup.identity import BackupIdentity
-from hpctrain.run.backup.store import BackupStore
 from hpctrain.run_dir.identity import NO_STEP, RunIdentity, Statement, copies_in, newest_copies
 from hpctrain.run_dir.run_dir import RunDir
 
@@ -141,6 +140,9 @@ def with_backup(run: RunEvidence, given_place: str | None) -> RunEvidence:
     place = _recorded_place(run) if given_place is None else given_place
     if not place:
         return run
+    from hpctrain.run.backup.find import find_backup, is_missing
+    from hpctrain.run.backup.store import BackupStore
+
     store = BackupStore(place)
     run = replace(run, backup_place=store.shown)
     backup = find_backup(store, run_dir)
@@ -182,7 +184,7 @@ def _recorded_place(run: RunEvidence) -> str:
 
 def _record(run_dir: RunDir, identity: RunIdentity | None) -> str:
     if run_dir.job.exists():
-        return run_dir.job.read_text("utf-8-sig", "replace") or "\n"  # an empty file is damaged, not missing
+        return read_text(run_dir.job, "replace") or "\n"  # an empty file is damaged, not missing
     copies = newest_copies(run_dir)
     writer = RunIdentity.of(copies.get("identity"))
     if not (identity and writer and copies.get("record")):

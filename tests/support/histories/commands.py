@@ -134,6 +134,7 @@ class Commands:
         patch.setattr("hpctrain.run.saving.tracked.global_generators", dict)  # unused, and slow to encode
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
+        patch.setattr("gc.freeze", lambda: None)  # it would keep the garbage of earlier commands
         patch.setattr(os, "fsync", lambda _: None)
         patch.setattr(StopRequest, "__enter__", lambda request: request)
         patch.setattr(StopRequest, "__exit__", lambda *_: None)
