@@ -22,8 +22,6 @@ from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
-from hpctrain.run.reporters.build import reporters_of
-from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
 from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
@@ -99,6 +97,8 @@ class RunReports:
         )
         if run.world.rank == 0:
             tables = {name: table for name, table in self.record.items() if name not in ("format", "origin")}
+            from hpctrain.run.reporters.build import reporters_of
+
             reporters = reporters_of(run.settings.run, tables, run.run_dir, run.note)
             run.reporters = (run.supervised, *reporters) if run.supervised else reporters
         self._transaction.write(partial(self._write_info, info))
@@ -150,7 +150,9 @@ class RunReports:
         }
         summary |= self.usage.summary(steady_rate(summary))
         summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
-        if run.quick_stop:
+        if run.quick_stop and run.reporters:
+            from hpctrain.run.reporters.curves import Curves
+
             run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
         elif not self._transaction.is_pending:
             self._write_times()

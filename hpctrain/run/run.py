@@ -37,7 +37,6 @@ from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run.backup.run_backup import RunBackup
 from hpctrain.run.device import describe_device, use_torch_device
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.loader import RunLoader, batch_source
@@ -54,7 +53,6 @@ from hpctrain.run.session import Session
 from hpctrain.run.start.load import LoadedJob, load_command
 from hpctrain.run.start.request import Command
 from hpctrain.run.step_end import StepEnd
-from hpctrain.run.supervised import SupervisedRun
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.transaction import StartTransaction
@@ -69,6 +67,7 @@ if TYPE_CHECKING:
     import torch
 
     from hpctrain.privacy.budget import PrivacyBudget
+    from hpctrain.run.supervised import SupervisedRun
 
 log = logging.getLogger("hpctrain")
 
@@ -190,6 +189,8 @@ class Run:
         self._until_the_end.enter_context(self.keyring.in_use())
         backup = None
         if self.settings.checkpoint.backup:
+            from hpctrain.run.backup.run_backup import RunBackup
+
             backup = self._transaction.backup = RunBackup(self.settings, self.run_dir, world.comm, self.note, self.warn)
             self._until_the_end.callback(backup.close)
         checkpoint, notes = backup.open(self.loaded.start, find) if backup else find()
@@ -223,6 +224,8 @@ class Run:
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
                 statement = start.request.statement
+                from hpctrain.run.supervised import SupervisedRun
+
                 self.supervised = SupervisedRun(files, self.settings, run_dir, statement, state, self.world.rank)
                 self._until_the_end.callback(self.supervised.close)
                 if checkpoint and self.saver.is_from_snapshot:

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hpctrain.run.backup.run_backup import RunBackup
 from hpctrain.run.reporters.reporter import Reporter
 from hpctrain.run.start.request import OPENED
-from hpctrain.run.starter import Starter
 from hpctrain.run.summary import note_backup_error
 from hpctrain.run_dir.identity import NO_STEP
 
 if TYPE_CHECKING:
+    from hpctrain.run.backup.run_backup import RunBackup
     from hpctrain.run.run import Run
+    from hpctrain.run.starter import Starter
 
 
 class StartTransaction:
@@ -40,6 +40,8 @@ class StartTransaction:
         if request.is_script and (request.has_outer_dir or request.has_outer_resume or request.is_supervised):
             OPENED.add(run.dir.resolve())
         if run.world.rank == 0:
+            from hpctrain.run.starter import Starter
+
             self.starter = Starter(start, run.run_dir, run.checkpoint.step if run.checkpoint else NO_STEP, run.note)
 
     def write(self, action: Callable[[], None]) -> None:
