@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -23,14 +23,12 @@ from hpctrain.launch.startup import words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run.run_state import RunState
 from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
 from hpctrain.run.summary import as_it_ended, note_backup_error, steady_rate
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.security.cipher import SecretKey
-
-if TYPE_CHECKING:
-    from hpctrain.run.run import Run
 
 log = logging.getLogger("hpctrain")
 
@@ -48,7 +46,7 @@ class RunReports:
     usage: UsageMeter
     trace: Trace | None
 
-    def __init__(self, run: Run, transaction: StartTransaction) -> None:
+    def __init__(self, run: RunState, transaction: StartTransaction) -> None:
         self._run = run
         self._transaction = transaction
         self.notes: list[str] = []

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property, partial
@@ -18,11 +18,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from hpctrain.arrays.host_transfers import read_scalars
-from hpctrain.base.printable import say
 from hpctrain.checkpoint.folder import Folder
 from hpctrain.checkpoint.node_memory import NodeSnapshots
 from hpctrain.checkpoint.reader import Checkpoint
-from hpctrain.collectives.group import Group
 from hpctrain.comm.trace_json import Trace
 from hpctrain.deprecated import moved_method
 from hpctrain.errors import HpctrainError, ModelError, SettingsError
@@ -31,29 +29,26 @@ from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment import given_settings
-from hpctrain.launch.startup import Startup
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
-from hpctrain.resilience.stop_request import StopRequest
-from hpctrain.run.device import describe_device, use_torch_device
+from hpctrain.run.device import use_torch_device
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.loader import RunLoader, batch_source
 from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.reporters.exports import check_installed
-from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.reports import RunReports
+from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import CheckpointSaver, Found, find_checkpoint
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.quick_stop import QuickStop
 from hpctrain.run.saving.tracked import TrackedState
 from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
 from hpctrain.run.session import Session
-from hpctrain.run.start.load import LoadedJob, load_command
+from hpctrain.run.start.load import load_command
 from hpctrain.run.start.request import Command
 from hpctrain.run.step_end import StepEnd
-from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops
@@ -61,18 +56,15 @@ from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name
-from hpctrain.security.keyring import Keyring
 
 if TYPE_CHECKING:
     import torch
 
-    from hpctrain.privacy.budget import PrivacyBudget
-    from hpctrain.run.supervised import SupervisedRun
 
 log = logging.getLogger("hpctrain")
 
 
-class Run:
+class Run(RunState):
     """What a job has, for your own loop: see docs/own_loop.md.
 
         with hpctrain.Run("rain", dir="runs/rain") as run:
@@ -97,17 +89,6 @@ class Run:
         summary: the content of summary.json, from the end on.
     """
 
-    world: Group
-    settings: RunSettings
-    loaded: LoadedJob
-    session: Session
-    run_dir: RunDir
-    saver: CheckpointSaver
-    quick_stop: QuickStop
-    keyring: Keyring
-    tracked: TrackedState
-    timer: StepTimer
-
     def __init__(
         self, name: str = "run", *settings: str, dir: str | PathLike[str] | None = None, seed: int | None = None
     ) -> None:
@@ -120,25 +101,14 @@ class Run:
             dir: the run directory; the run continues from its newest checkpoint. Default: a new one in runs/NAME.
             seed: of the order of samples and of their augmentation; default: 0, or that of the continued run.
         """
+        super().__init__()
         named = [f"run.name={written(name)}", *([] if seed is None else [f"run.seed={seed}"])]
         if dir is not None:
             named += [f"run.dir={written(fspath(dir))}", "run.resume=auto"]
         self._overrides = [*named, *settings]
-        self.stop_request = StopRequest()
-        self.reporters: Sequence[Reporter] = ()
-        self.statistics = StepStatistics()
-        self.checkpoint: Checkpoint | None = None  # that is continued
-        self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
-        self.supervised: SupervisedRun | None = None
-        self.privacy: PrivacyBudget | None = None
-        self.info: RunInfo | None = None
-        self.num_steps = 0
-        self.final: dict[str, float] = {}
-        self.summary: dict[str, Any] = {}
-        self.wants_checkpoint = self.wants_end = False
         self._transaction = StartTransaction()
         self.reports = RunReports(self, self._transaction)
-        self.step_end = StepEnd(self, self._transaction)
+        self.step_end = StepEnd(self, self.reports, self._transaction)
         self._is_script = True
         self._loop: ScriptLoop | None = None
         self._divisors: Any = 0.0  # the sum of those of `mean`: NaN after invalid weights on a GPU
@@ -273,12 +243,12 @@ class Run:
             self.settings = replace(self.settings, run=run.model_copy(update={"seed": seed}))
         if self.settings.checkpoint.keep_best:
             self.step_end.watch_best(BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm))
-        self._loop = ScriptLoop(self)
+        self._loop = ScriptLoop(self, self.reports, self.step_end)
         if self.privacy:
             from hpctrain.run.torch_private_loop import PrivateLoop
 
-            self._loop.private = PrivateLoop(self._loop, self.privacy)
-            self.at_end(self._loop.private.close)
+            private = self._loop.private = PrivateLoop(self._loop, self.privacy)
+            self.at_end(private.close)
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
         self.reports.describe(script_record(self.settings.tables(), sys.argv))
@@ -305,21 +275,6 @@ class Run:
                     end_world_on_exceptions(comm, run_dir.rank_log(comm.rank) if run_dir else None)
 
     # For scripts and callbacks
-
-    @property
-    def name(self) -> str:
-        """The name of the run."""
-        return self.settings.run.name
-
-    @property
-    def dir(self) -> Path:
-        """The run directory."""
-        return self.run_dir.path
-
-    @property
-    def seed(self) -> int:
-        """The setting `run.seed`."""
-        return self.settings.run.seed
 
     @cached_property
     def device(self) -> torch.device:
@@ -453,11 +408,6 @@ class Run:
             self.reports.notes.append(message)
         self.reports.report(lambda reporter: reporter.on_note(message))
 
-    def warn(self, message: str) -> None:
-        """The same for what only this rank knows."""
-        log.warning("%s", message)
-        say(f"hpctrain: rank {self.world.rank}: {message}", file=sys.stderr)
-
     def _script_loop(self, caller: str) -> ScriptLoop:
         if self._loop is None:
             where = "inside `with hpctrain.Run(...) as run:`" if self._is_script else "in a script, not in a job"
@@ -467,11 +417,6 @@ class Run:
     # For the loop that drives the run
 
     epoch_of_step: Callable[[int], int] = staticmethod(lambda step: 0)
-
-    @property
-    def startup(self) -> Startup:
-        """The time to the first step."""
-        return self.session.world.startup
 
     def at_end(self, clean_up: Callable[[], None]) -> None:
         """Call this when the `with` block ends."""
@@ -483,16 +428,6 @@ class Run:
             self.reports.gpu = gpu
             self.reports.usage.add_gpu(gpu.identity())
             self._until_the_end.enter_context(self.timer.following(gpu))
-
-    @property
-    def device_name(self) -> str:
-        """For the header."""
-        return describe_device(vars(self).get("device", "cpu"))
-
-    @property
-    def learning_rate(self) -> float:
-        """That of the last step of the first tracked optimizer; nan if there is none."""
-        return float(self.timer.learning_rate)
 
     # Deprecated
 

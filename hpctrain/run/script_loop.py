@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import ceil, isfinite, nan
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
@@ -24,19 +24,34 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run.reports import RunReports
+from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.votes import agree
 
 if TYPE_CHECKING:
-    from hpctrain.run.run import Run
-    from hpctrain.run.torch_private_loop import PrivateLoop
+    import torch
+
 
 MOST_VALUES = 60
 """In one call of `run.step`."""
 
 _PLACES = [*map(str, range(MOST_VALUES))]  # a vote has the same length whatever a rank passes
 _NAME = "hpctrain_loop"  # under which it is tracked
+
+
+class LoopPrivacy(Protocol):
+    """What DP-SGD changes in a loop; `PrivateLoop` describes the methods."""
+
+    def source(self, plain: BatchSource, dataset: Any) -> BatchSource: ...
+
+    def mean(self, mean: torch.Tensor, values: torch.Tensor, *, has_weights: bool) -> torch.Tensor: ...
+
+    def step(self, values: Mapping[str, float]) -> tuple[dict[str, float], int]: ...
+
+    def restore_generators(self) -> None: ...
 
 
 class ScriptLoop:
@@ -50,17 +65,18 @@ class ScriptLoop:
     saves_generators = True
     advice = "Try a smaller learning rate, or clip the gradients"
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = self.is_filler_handled = False
         self._is_at_limit = self._has_stepped = self._has_warned = False
-        self._step_end = run.step_end
+        self._reports = reports
+        self._step_end = step_end
         self._step_end.follow(self)
         self._step_end.mark_loaded()
         self._all_ranks = Synchronous(run.world, run.world)
-        self.private: PrivateLoop | None = None
+        self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
         self._served: list[LoaderPass] = []  # those of the batches that the loop works on
@@ -148,7 +164,7 @@ class ScriptLoop:
             self.run.tracked.restore_generators()
             self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self.synchronizers()))
             for synchronizer in self.synchronizers()[:1]:
-                self.run.reports.find_device_path(synchronizer)
+                self._reports.find_device_path(synchronizer)
         self.run.timer.restart()
 
     # Epochs and batches
@@ -340,7 +356,7 @@ class ScriptLoop:
             self.run.saver.only_as_told()
         if passes and passes[0].length:
             self._steps_per_epoch = ceil(passes[0].length / max(passes[0].since_step[0], 1))
-        self.run.reports.begin(self.info())
+        self._reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int) -> dict[str, float]:
         """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
@@ -423,11 +439,11 @@ class ScriptLoop:
 
     def _end(self, status: str) -> None:
         run = self.run
-        run.reports.begin(self.info())
+        self._reports.begin(self.info())
         synchronizer = next(iter(self.synchronizers()), None)
         per_epoch = self._steps_per_epoch
         epochs = run.num_steps / per_epoch if per_epoch else self.position.epoch
-        run.reports.end(
+        self._reports.end(
             status, {"epochs": epochs, **(summary_of_model(synchronizer) if synchronizer else {"strategy": ""})}
         )
 

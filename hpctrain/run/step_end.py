@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import nan
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from hpctrain.base.formatting import listed
 from hpctrain.base.whole_file import finite
@@ -22,13 +22,12 @@ from hpctrain.comm.rank_ranges import ranks_by_text
 from hpctrain.errors import NonFiniteLossError
 from hpctrain.parallel.step import MetricSums
 from hpctrain.run.reporters.reporter import EvaluationRecord, StepRecord
+from hpctrain.run.reports import RunReports
+from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.votes import Votes
-
-if TYPE_CHECKING:
-    from hpctrain.run.run import Run
 
 
 class SavedLoop(Protocol):
@@ -59,8 +58,9 @@ class StepEnd:
 
     _loop: SavedLoop
 
-    def __init__(self, run: Run, transaction: StartTransaction) -> None:
+    def __init__(self, run: RunState, reports: RunReports, transaction: StartTransaction) -> None:
         self._run = run
+        self._reports = reports
         self._transaction = transaction
         self.is_stopping = False
         self.epoch_sums: dict[str, list[float]] = {}
@@ -114,7 +114,7 @@ class StepEnd:
             epsilon=run.privacy.epsilon if run.privacy else None,
         )
         self._is_due_by_steps |= run.saver.is_due_by_steps(run.num_steps)
-        run.reports.report(lambda reporter: reporter.keep_step(record))
+        self._reports.report(lambda reporter: reporter.keep_step(record))
         return record
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
@@ -140,13 +140,13 @@ class StepEnd:
             seconds=seconds,
             more=more,
         )
-        run.reports.report(lambda reporter: reporter.on_evaluate(record))
+        self._reports.report(lambda reporter: reporter.on_evaluate(record))
 
     def finish_step(self, record: StepRecord, *, must_save: bool, may_save: bool, is_last: bool) -> None:
         """Show the step, and write the checkpoint of a stop (`must_save`), or else `save_what_is_due`."""
         if must_save:
             self.save()  # first, because the job may be killed soon after a signal
-        self._run.reports.report(lambda reporter: reporter.on_step(record))
+        self._reports.report(lambda reporter: reporter.on_step(record))
         if not must_save:
             self.save_what_is_due(may_save=may_save, is_last=is_last)
 
@@ -246,7 +246,7 @@ class StepEnd:
         """The saver calls this for each complete checkpoint."""
         if self._transaction.starter:
             self._transaction.starter.saved(step)
-        self._run.reports.report(lambda reporter: reporter.on_checkpoint(step, location))
+        self._reports.report(lambda reporter: reporter.on_checkpoint(step, location))
 
     def _collect(self, state: Mapping[str, Any], more: Sequence[Snapshots]) -> tuple[Mapping[str, Any], Snapshots]:
         run = self._run
@@ -256,7 +256,7 @@ class StepEnd:
         if diverged:
             self._keep_last_checkpoint(f"{listed(diverged)} has values that are not finite after step {run.num_steps}")
         if self._transaction.starter:
-            state = {**state, "run": self._transaction.starter.copies(run.num_steps, finite(run.reports.record))}
+            state = {**state, "run": self._transaction.starter.copies(run.num_steps, finite(self._reports.record))}
 
         def snapshots() -> Snapshots:
             for source in (tracked, *more):

@@ -9,24 +9,22 @@ from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from hpctrain.privacy.budget import PrivacyBudget
 from hpctrain.privacy.torch_dp_sgd import DpSgd
 from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.run_state import RunState
 from hpctrain.version import __version__
-
-if TYPE_CHECKING:
-    from hpctrain.run.run import Run
 
 _STARTS_IN_PROCESS = Counter[str]()  # by the id of the ledger
 _PACKAGE = Path(__file__).parents[1]
 
 
 def start_dp_sgd(
-    run: Run,
+    run: RunState,
     budget: PrivacyBudget,
     model: torch.nn.Module,
     settings: Mapping[str, Any] | None = None,

@@ -7,13 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from hpctrain.run.reporters.reporter import Reporter
+from hpctrain.run.run_state import RunState
 from hpctrain.run.start.request import OPENED
 from hpctrain.run.summary import note_backup_error
 from hpctrain.run_dir.identity import NO_STEP
 
 if TYPE_CHECKING:
     from hpctrain.run.backup.run_backup import RunBackup
-    from hpctrain.run.run import Run
     from hpctrain.run.starter import Starter
 
 
@@ -32,7 +32,7 @@ class StartTransaction:
         self.backup: RunBackup | None = None
         self._held: list[Callable[[], None]] | None = None
 
-    def begin(self, run: Run) -> None:
+    def begin(self, run: RunState) -> None:
         """The run has found its checkpoint. Raises HpctrainError."""
         start, request = run.loaded.start, run.loaded.start.request
         self.is_pending = True
@@ -58,7 +58,7 @@ class StartTransaction:
         else:
             event(reporter)
 
-    def commit(self, run: Run, *, keeps_record: bool = False) -> None:
+    def commit(self, run: RunState, *, keeps_record: bool = False) -> None:
         """The start has made a step, or is about to save. It does not communicate."""
         if not self.is_pending:
             return
@@ -77,7 +77,7 @@ class StartTransaction:
             run.quick_stop.catch_up(run.checkpoint.path)
         run.timer.restart()
 
-    def end(self, run: Run, status: str) -> None:
+    def end(self, run: RunState, status: str) -> None:
         """Without a step, commit only to finish what a stopped start of the same job has left undone. All ranks."""
         if not self.is_pending:
             return

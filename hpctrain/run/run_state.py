@@ -1,0 +1,105 @@
+"""`RunState`: what the parts of a `Run` share. They take it in place of the `Run`, which creates and calls them."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.base.printable import say
+from hpctrain.checkpoint.reader import Checkpoint
+from hpctrain.collectives.group import Group
+from hpctrain.job.run_settings import RunSettings
+from hpctrain.launch.startup import Startup
+from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run.device import describe_device
+from hpctrain.run.reporters.reporter import Reporter, RunInfo
+from hpctrain.run.saving.checkpoint_saver import CheckpointSaver
+from hpctrain.run.saving.keep_best import BestCheckpoint
+from hpctrain.run.saving.quick_stop import QuickStop
+from hpctrain.run.saving.tracked import TrackedState
+from hpctrain.run.session import Session
+from hpctrain.run.start.load import LoadedJob
+from hpctrain.run.timing.step_statistics import StepStatistics
+from hpctrain.run.timing.step_timer import StepTimer
+from hpctrain.run.usage.flops import ModelFlops
+from hpctrain.run_dir.run_dir import RunDir
+from hpctrain.security.keyring import Keyring
+
+if TYPE_CHECKING:
+    from hpctrain.privacy.budget import PrivacyBudget
+    from hpctrain.run.supervised import SupervisedRun
+
+log = logging.getLogger("hpctrain")
+
+
+class RunState(ABC):
+    """The settings, files and progress of a run on one rank. `Run` sets them, and describes those for users."""
+
+    world: Group
+    settings: RunSettings
+    loaded: LoadedJob
+    session: Session
+    run_dir: RunDir
+    saver: CheckpointSaver
+    quick_stop: QuickStop
+    keyring: Keyring
+    tracked: TrackedState
+    timer: StepTimer
+    flops: ModelFlops
+
+    def __init__(self) -> None:
+        self.stop_request = StopRequest()
+        self.reporters: Sequence[Reporter] = ()
+        self.statistics = StepStatistics()
+        self.checkpoint: Checkpoint | None = None  # that is continued
+        self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
+        self.supervised: SupervisedRun | None = None
+        self.privacy: PrivacyBudget | None = None
+        self.info: RunInfo | None = None
+        self.num_steps = 0
+        self.final: dict[str, float] = {}
+        self.summary: dict[str, Any] = {}
+        self.wants_checkpoint = self.wants_end = False
+
+    @property
+    def name(self) -> str:
+        """The name of the run."""
+        return self.settings.run.name
+
+    @property
+    def dir(self) -> Path:
+        """The run directory."""
+        return self.run_dir.path
+
+    @property
+    def seed(self) -> int:
+        """The setting `run.seed`."""
+        return self.settings.run.seed
+
+    @property
+    def startup(self) -> Startup:
+        """The time to the first step."""
+        return self.session.world.startup
+
+    @property
+    def device_name(self) -> str:
+        """For the header."""
+        return describe_device(vars(self).get("device", "cpu"))
+
+    @property
+    def learning_rate(self) -> float:
+        """That of the last step of the first tracked optimizer; nan if there is none."""
+        return float(self.timer.learning_rate)
+
+    @abstractmethod
+    def note(self, message: str) -> None:
+        """Show a message of rank 0 in the terminal and in the log."""
+
+    def warn(self, message: str) -> None:
+        """The same for what only this rank knows."""
+        log.warning("%s", message)
+        say(f"hpctrain: rank {self.world.rank}: {message}", file=sys.stderr)
