@@ -60,7 +60,15 @@ class Module:
     @cached_property
     def imports(self) -> list[Import]:
         """The imports that happen when the code runs: those for type checkers alone do not."""
-        finder = _ImportFinder(self.name if self.is_package else self.name.rpartition(".")[0])
+        return self._find_imports(with_types=False)
+
+    @cached_property
+    def imports_with_types(self) -> list[Import]:
+        """All imports, also those for type checkers alone."""
+        return self._find_imports(with_types=True)
+
+    def _find_imports(self, *, with_types: bool) -> list[Import]:
+        finder = _ImportFinder(self.name if self.is_package else self.name.rpartition(".")[0], with_types=with_types)
         finder.visit(self.tree)
         return finder.found
 
@@ -103,7 +111,8 @@ def _read(path: Path, root: Path) -> Module:
 
 
 class _ImportFinder(ast.NodeVisitor):
-    def __init__(self, package: str) -> None:
+    def __init__(self, package: str, *, with_types: bool) -> None:
+        self._with_types = with_types
         self.found: list[Import] = []
         self._package = package
         self._functions = 0
@@ -130,7 +139,7 @@ class _ImportFinder(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_If(self, node: ast.If) -> None:
-        if ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
+        if not self._with_types and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
             for child in node.orelse:
                 self.visit(child)
         else:

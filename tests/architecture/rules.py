@@ -141,10 +141,11 @@ def subpackages_import_only_lower_ones(codebase: Codebase) -> Iterator[str]:
 
 
 def imports_make_no_circle(codebase: Codebase) -> Iterator[str]:
-    """No module imports itself, through however many others."""
-    graph = {
-        module.name: {target.name for target, _ in _imported_modules(codebase, module)} for module in codebase.modules
-    }
+    """No module imports itself, through however many others: not in a function, nor for type checkers."""
+    graph = {}
+    for module in codebase.modules:
+        targets = (codebase.module_of(imported.target) for imported in module.imports_with_types)
+        graph[module.name] = {target.name for target in targets if target}
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as circle:

@@ -60,6 +60,8 @@ BAD = [
     (rules.subpackages_import_only_lower_ones, "layout.blocks", "from hpctrain import init"),
     (rules.subpackages_import_only_lower_ones, "attic.chest", "x = 1"),
     (rules.imports_make_no_circle, "comm.mpi", "from hpctrain.parallel.plan import Plan"),
+    (rules.imports_make_no_circle, "comm.mpi", "if TYPE_CHECKING:\n    from hpctrain.parallel.plan import Plan"),
+    (rules.imports_make_no_circle, "comm.mpi", "def f():\n    from hpctrain.parallel.plan import Plan"),
     (rules.imports_make_no_circle, "layout.blocks", "from hpctrain.layout import blocks"),
     (rules.class_names_are_unique, "data.open", "class NodeShards: ..."),
     (rules.class_names_are_unique, "models.torch_cnn", "class NodeShards: ..."),
