@@ -22,6 +22,7 @@ from hpctrain.launch.environment_json import environment_facts
 from hpctrain.launch.startup import words
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.gpu import Gpu
+from hpctrain.run.reporters.curves import Curves
 from hpctrain.run.reporters.reporter import Reporter, RunInfo
 from hpctrain.run.run_state import RunState
 from hpctrain.run.start.advice import SAME_COMMAND, how_to_resume
@@ -148,9 +149,7 @@ class RunReports:
         }
         summary |= self.usage.summary(steady_rate(summary))
         summary |= run.flops.summary(group, summary.get("mesh", {}), summary["samples_per_second"])
-        if run.quick_stop and run.reporters:
-            from hpctrain.run.reporters.curves import Curves
-
+        if run.quick_stop:
             run.reporters = tuple(reporter for reporter in run.reporters if not isinstance(reporter, Curves))
         elif not self._transaction.is_pending:
             self._write_times()

@@ -193,9 +193,9 @@ class Run(RunState):
                 self._open_budget()
             if files := supervision():
                 state = checkpoint.state if checkpoint else {}
-                statement = start.request.statement
                 from hpctrain.run.supervised import SupervisedRun
 
+                statement = start.request.statement
                 self.supervised = SupervisedRun(files, self.settings, run_dir, statement, state, self.world.rank)
                 self._until_the_end.callback(self.supervised.close)
                 if checkpoint and self.saver.is_from_snapshot:
