@@ -28,8 +28,8 @@ from hpctrain.launch.environment import supervised
 from hpctrain.launch.supervision import supervision
 from hpctrain.launch.world import joined_world
 from hpctrain.resilience.stop_request import StopRequest
+from hpctrain.run import run as run_module
 from hpctrain.run.session import Session
-from hpctrain.run.starter import Starter
 from hpctrain.run.timing.step_statistics import StepStatistics
 from hpctrain.supervise.__main__ import main as supervise_main
 from hpctrain.train.__main__ import main as train_main
@@ -131,7 +131,7 @@ class Commands:
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
         patch.setitem(inspect.unwrap(hpctrain.Run.describe).__globals__, "environment_facts", lambda *_: {"nodes": []})
-        patch.setattr("hpctrain.run.saving.tracked.global_generators", dict)  # unused, and slow to encode
+        patch.setattr(inspect.getmodule(run_module.TrackedState), "global_generators", dict)  # unused, and slow
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
         patch.setattr("gc.freeze", lambda: None)  # it would keep the garbage of earlier commands
@@ -140,7 +140,10 @@ class Commands:
         patch.setattr(StopRequest, "__exit__", lambda *_: None)
         after(hpctrain.Run, "__enter__", self._opened)
         after(StepStatistics, "add", self._stepped)
-        after(Starter, "saved", lambda _, step: self._visits[-1].saved.append(step))
+        published = hpctrain.Run, "_on_published"  # in release 161c021c
+        if not hasattr(*published):
+            published = run_module.StepEnd, "on_published"
+        after(*published, lambda _, step, __: self._visits[-1].saved.append(step))
 
     def _opened(self, run):
         step = run.checkpoint.step if run.checkpoint else 0
