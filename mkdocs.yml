@@ -42,3 +42,4 @@ nav:
       - reference/combinations.md
       - reference/meshes.md
       - reference/habits.md
+      - reference/torch.md

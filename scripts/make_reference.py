@@ -19,6 +19,7 @@ import hpctrain
 from hpctrain.__main__ import _COMMANDS
 from hpctrain.job.composition_table import mesh_table, table
 from hpctrain.job.describe import expected, sections, written
+from hpctrain.torch_support import internals, patches, torch_probes
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 WIDTH = 100
@@ -174,8 +175,51 @@ def combinations() -> Iterator[str]:
     yield from ("## Strategies and options", table(), "## Meshes and models", mesh_table())
 
 
+def torch() -> Iterator[str]:
+    oldest, newest = (f"{major}.{minor}" for major, minor in (internals.OLDEST, internals.NEWEST))
+    yield "# Private names of torch, and changes to it"
+    yield (
+        f"hpctrain supports torch {oldest} to {newest}. Another version may lack a private name that hpctrain uses. A "
+        "feature that needs the name is then refused when it is set up, with exit status 2. All other features go on, "
+        "with one note if they use a substitute. `deferred_init` creates the whole model instead, and says so."
+    )
+    yield "## Changes to torch"
+    yield (
+        "Plain replicas in a script get only the first of these. If another library replaces a function after "
+        "hpctrain has, `hpctrain.close()` leaves that library's function in place. A part of a tensor outlives "
+        "`close()` if the program keeps an earlier `p.grad` or `state_dict()` of a divided model, or if a rank keeps "
+        "only its stage. The changes that guard parts then stay until a later `close()` finds none."
+    )
+    rows = ["| Changed | Why | Who gets it | Undone |", "| --- | --- | --- | --- |"]
+    for change in vars(patches).values():
+        if isinstance(change, patches.TorchPatch):
+            rows.append(f"| {_dotted(*change.targets)} | {change.reason} | {change.who} | {change.undone.value} |")
+    yield "\n".join(rows)
+    yield "## Private names"
+    yield "Each name is looked up once. It also counts as missing if it fails the probe in the last column."
+    rows = ["| Name | Refused without it | Other features without it | Probe |", "| --- | --- | --- | --- |"]
+    for entry in internals.NAMES.values():
+        is_optional = entry.substitute is not None or entry.effect != internals.PrivateName.effect
+        effect = entry.effect if is_optional else ""
+        probe = getattr(torch_probes, entry.probe).__doc__ if entry.probe else ""
+        rows.append(f"| {_dotted(entry.path)} | {', '.join(entry.needed_by)} | {effect} | {probe} |")
+    yield "\n".join(rows)
+    yield "## Names that are not probed"
+    yield "These begin with an underscore, but do not count as risky."
+    rows = [f"| {_dotted(*names)} | {reason} |" for reason, names in internals.NOT_RISKY.items()]
+    yield "\n".join(["| Names | Why |", "| --- | --- |", *rows])
+    yield (
+        "Names of operators, such as `_foreach_norm`, are also compared with those of the functions that torch passes "
+        "to a part of a tensor. For a function with an unknown name the part is gathered, or the call is refused."
+    )
+
+
+def _dotted(*paths: str) -> str:
+    return ", ".join(f"`{path.replace(':', '.')}`" for path in paths)
+
+
 PAGES: Mapping[str, Callable[[], Iterator[str]]] = {
-    f"{make.__name__}.md": make for make in (settings, api, commands, combinations)
+    f"{make.__name__}.md": make for make in (settings, api, commands, combinations, torch)
 }
 
 

@@ -14,12 +14,12 @@ from typing import TypeVar
 
 import numpy as np
 import torch
-from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
 from hpctrain.errors import MemoryShortage, is_out_of_memory
 from hpctrain.models.model_size import BlockSize, ModelSize, SizeCheck
 from hpctrain.nn.torch_skip_init import WithoutInitialValues
+from hpctrain.torch_support import patches
 
 M = TypeVar("M")
 
@@ -96,7 +96,7 @@ def _counting(after_each: Callable[[int, int, int], None]) -> Iterator[None]:
             num_bytes += 0 if parameter.is_meta else parameter.numel() * parameter.element_size()
             after_each(len(seen), num_weights, num_bytes)
 
-    with register_module_parameter_registration_hook(count):
+    with patches.hooking_parameters(count):
         yield
 
 

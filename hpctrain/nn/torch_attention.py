@@ -11,6 +11,7 @@ from torch.nn import functional
 from torch.overrides import handle_torch_function, has_torch_function
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals
 
 Blocks = Mapping[int, tuple[int, int]]
 """For dims of the attention weights of which a rank computes a block: its start, and the whole length."""
@@ -43,7 +44,7 @@ def attend(
         mask = causal_mask(query, range(query.shape[-2]), key.shape[-2])
     scores = scores if mask is None else scores + mask
     # As in torch: for a query without any key, weights are NaN if they are asked for, and 0 otherwise.
-    weights = scores.softmax(-1) if need_weights else torch._safe_softmax(scores, -1)
+    weights = scores.softmax(-1) if need_weights else internals.safe_softmax(scores, -1)
     if dropout:
         shape = [blocks[dim][1] if dim in blocks else weights.shape[dim] for dim in range(-weights.dim(), 0)]
         factors = functional.dropout(weights.new_ones(shape), dropout)

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from hpctrain.arrays.keyed_random import keep_mask, name_key, uniform
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 
 KeyOfCall = Callable[[object], Sequence[int] | None]
@@ -78,7 +79,7 @@ class KeyedDropout(torch.nn.Dropout):
         assert self._ids is not None
         if not (input.is_cuda and self._ids.is_cpu):
             return self._ids.to(input.device)
-        with torch._C._DisableFuncTorch():  # inside a transform, tensors have no memory to read
+        with internals.DisableFuncTorch():  # inside a transform, tensors have no memory to read
             return self._ids.numpy()
 
     @eager

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
 
 PROFILED = "numpy.matmul "
@@ -101,7 +102,7 @@ def _is_for_numpy(x: torch.Tensor, columns: int) -> bool:
 
 
 def _by_numpy(a: torch.Tensor, b: torch.Tensor, result: torch.Tensor) -> None:
-    is_profiled = not torch.compiler.is_compiling() and torch._C._autograd._profiler_enabled()
+    is_profiled = not torch.compiler.is_compiling() and internals.profiler_enabled()
     with torch.profiler.record_function(f"{PROFILED}{len(a)}x{len(b)}x{b.shape[1]}") if is_profiled else nullcontext():
         np.matmul(_numbers(a), _numbers(b), out=result.numpy())
 

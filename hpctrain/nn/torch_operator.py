@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch._C._functorch import is_legacy_batchedtensor
 from torch.overrides import handle_torch_function, has_torch_function_unary
 
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
 
 _IDENTITY = Operator()
@@ -33,7 +33,7 @@ def apply_operator(operator: Operator, x: torch.Tensor) -> torch.Tensor:
         return x
     if has_torch_function_unary(x):
         return handle_torch_function(apply_operator, (x,), operator, x)
-    if is_legacy_batchedtensor(x):
+    if internals.is_legacy_batchedtensor(x):
         return _apply_to_batched_gradients(operator, x)
     function = _Transformable if is_transformed() else _Operated
     return function.apply(x, operator)  # type: ignore[no-any-return,no-untyped-call]
@@ -93,7 +93,7 @@ def _apply_to_each(operator: Operator, stack: torch.Tensor) -> torch.Tensor:
 
 def _apply_to_batched_gradients(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     """`is_grads_batched` and `vectorize` of `torch.autograd` use an older `vmap`, which has no rules for functions."""
-    level = torch._C._vmapmode_increment_nesting() - 1
-    torch._C._vmapmode_decrement_nesting()
-    stack = torch._remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
-    return torch._add_batch_dim(_apply_to_each(operator, stack), 0, level)
+    level = internals.vmap_increment_nesting() - 1
+    internals.vmap_decrement_nesting()
+    stack = internals.remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
+    return internals.add_batch_dim(_apply_to_each(operator, stack), 0, level)

@@ -32,6 +32,7 @@ from hpctrain.parallel.pipeline.copies import copies_in_stages, whole_copies
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
+    distributed_models,
     is_distributed_whole,
     register,
     register_cut,
@@ -41,6 +42,7 @@ from hpctrain.parallel.registry import (
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.parallel.tensor.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.torch_support import patches
 
 M = TypeVar("M")
 O = TypeVar("O")  # noqa: E741
@@ -210,9 +212,11 @@ def distribute_with(
         _check_tensor(model, optimizer, mesh.axes["tensor"], placed, example_inputs)
     divisible: LoopModule | NnLoopModel
     if is_torch(model):
+        from hpctrain.parallel.adapters.torch_checks import require_features
         from hpctrain.parallel.loop_state.torch_loaded_parts import check_optimizer_parts
         from hpctrain.parallel.torch_user_module import LoopModule
 
+        require_features(mesh.axes, shards_weights=parallel.shard == "parameters", has_placements=bool(placed))
         module: Any = model
         check_optimizer_parts(module, one_or_more(optimizer), group, mesh)
         divisible = LoopModule(module, example_inputs, placements, one_or_more(optimizer), parallel, seed)
@@ -376,7 +380,7 @@ def close(model: Any) -> None:
     hogwild), this is the state of rank 0. State of the strategy itself is dropped: compression errors, outer momentum,
     unfinished averages. Gradients are dropped as well: `p.grad` is None, or 0 in `hpctrain.nn`. Shared memory, threads
     and communicators of this model are released; the group stays open. The model may be distributed again, also with
-    another strategy.
+    another strategy. Closing the last model also undoes the changes to torch; see docs/reference/torch.md.
 
     In a pipeline each rank gets all stages. If the model was made by `deferred_init`, or if some rank has no memory for
     all weights and their state, each keeps those of its own stage only, under their names in the whole model.
@@ -395,3 +399,5 @@ def close(model: Any) -> None:
         unregister(model)
         if stage:
             stage.close()
+    if not distributed_models():
+        patches.undo()

@@ -16,6 +16,7 @@ from hpctrain.arrays.library import device_arrays_of, library_of, namespace_of, 
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.data.weight_partition import ReplicatedPartition, ShardedPartition
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support import internals
 
 _TO_NORM = 1e-6  # as in torch.nn.utils.clip_grad_norm_, so that results stay the same
 
@@ -75,7 +76,7 @@ def _sum_of_squares(like: Any, gradients: Sequence[Any]) -> Number:
         found = []
         for dtype in dict.fromkeys(gradient.dtype for gradient in gradients):  # one kernel for each
             alike = [gradient.detach() for gradient in gradients if gradient.dtype == dtype]
-            found += xp._foreach_norm(alike, 2, xp.promote_types(dtype, xp.float32))
+            found += internals.foreach_norm(alike, 2, xp.promote_types(dtype, xp.float32))
         norms = xp.stack(found).double()
     return (norms * norms).sum()
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.torch_support import patches
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
@@ -61,7 +61,7 @@ def register(model: Any, optimizer: Any, synchronizer: Synchronizer) -> None:
     object.__setattr__(model, "_synchronizer", _Held(synchronizer))
     _MODELS[model] = DistributedModel(ref(synchronizer), names, WeakSet(one_or_more(optimizer)))
     if "torch" in sys.modules:
-        _watch_torch_optimizers()
+        patches.hook_optimizers(_check_known)
 
 
 def register_cut(model: Any) -> None:
@@ -132,13 +132,6 @@ def check_new(model: Any) -> None:
                 f'distribute() was called before for a model with "{name}": call it once, with all optimizers that '
                 "will make steps, distribute(model, [first, second]); for new weights create a new model"
             )
-
-
-@cache
-def _watch_torch_optimizers() -> None:
-    from torch.optim.optimizer import register_optimizer_step_pre_hook
-
-    register_optimizer_step_pre_hook(_check_known)
 
 
 def _check_known(optimizer: Any, *_: Any) -> None:

@@ -14,11 +14,11 @@ from math import isqrt
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 
 _Chain = (torch.nn.Sequential, torch.nn.ModuleList)
 
@@ -35,7 +35,7 @@ def recompute_activations(model: torch.nn.Module) -> None:
     """
     own_blocks = [*model.own_blocks().values()] if isinstance(model, ModuleChunk) else []
     inside = (layer for part in own_blocks or [model] for layer in part.modules())
-    if any(isinstance(module, _NormBase) and module.track_running_stats for module in inside):
+    if any(isinstance(module, NormBase) and module.track_running_stats for module in inside):
         raise ModelError(
             "training.checkpoint_activations=true: a layer such as BatchNorm would count each batch twice in "
             "its running mean: use GroupNorm or LayerNorm instead, or checkpoint_activations=false"

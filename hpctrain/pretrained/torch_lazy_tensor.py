@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 Recent = dict[object, list[torch.Tensor]]
@@ -28,7 +29,8 @@ class LazyTensor(torch.Tensor):
 
     _compute: Callable[[Recent], torch.Tensor]
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    # As for a Parameter, torch skips this method and goes on to `__torch_dispatch__`.
+    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]
 
     @classmethod
     def of(cls, shape: Sequence[int], dtype: torch.dtype, read: Callable[[], torch.Tensor]) -> LazyTensor:
@@ -37,7 +39,7 @@ class LazyTensor(torch.Tensor):
 
     @classmethod
     def _like(cls, meta: torch.Tensor, compute: Callable[[Recent], torch.Tensor]) -> LazyTensor:
-        tensor: LazyTensor = torch.Tensor._make_wrapper_subclass(
+        tensor: LazyTensor = internals.make_wrapper_subclass(
             cls, meta.shape, meta.stride(), dtype=meta.dtype, device=torch.device("cpu"), storage_size=0
         )
         tensor._compute = compute

@@ -22,6 +22,7 @@ from hpctrain.layout.rank_group import RankGroup
 from hpctrain.pretrained.hub import check_installed, commit_of, loading, model_folder, revision_to_load
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.torch_weights import load_unread
+from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 from hpctrain.torch_support.tracing.torch_deferred_init import defer, materialize
 from hpctrain.train.task import Task
 
@@ -171,7 +172,7 @@ class PretrainedTask(Task):
         with loading(f"model.lora for {self._name}"):
             adapted = get_peft_model(model, config, revision=self.commit or None).train()
         for layer in model.base_model.modules():
-            if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
+            if isinstance(layer, BatchNormBase):
                 layer.eval()  # an adapter does not hold their statistics
         return adapted
 

@@ -18,6 +18,7 @@ from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.errors import CheckpointError, ModelError
 from hpctrain.pretrained.hub import weight_files
 from hpctrain.pretrained.torch_lazy_tensor import ChangedInPlace, LazyTensor, values_of
+from hpctrain.torch_support import internals
 
 _SMALL = 16 * 1024  # tensors with so many elements are read at once
 
@@ -30,6 +31,7 @@ def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, Unread, set[
 
     `auto`: a class such as AutoModelForCausalLM.
     """
+    internals.require(internals.PRETRAINED)
     options: dict[str, Any] = {
         "config": config,
         "dtype": torch.float32,

@@ -15,8 +15,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
-from torch.nn.modules.dropout import _DropoutNd
 
 from hpctrain.arrays.global_generators import generators_kept, global_generators, seed_generator
 from hpctrain.arrays.nest import map_arrays
@@ -31,6 +29,7 @@ from hpctrain.privacy.torch_layer_calls import NotLayerwiseError, layer_calls, o
 from hpctrain.privacy.torch_noise import add_noise, sketch
 from hpctrain.privacy.torch_other_batches import OtherBatches, rounding_of
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
+from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, DropoutBase, NormBase
 
 LossOfBatch = Callable[[Batch], torch.Tensor]
 """Makes a forward pass, and returns the sum of the losses of its samples."""
@@ -90,8 +89,8 @@ class DpSgd:
 
     def _check_layers(self) -> None:
         for name, layer in self._layers:
-            if isinstance(layer, _NormBase) and (
-                layer.training if layer.track_running_stats else isinstance(layer, _BatchNorm)
+            if isinstance(layer, NormBase) and (
+                layer.training if layer.track_running_stats else isinstance(layer, BatchNormBase)
             ):
                 raise ModelError(
                     f"{name} is a {type(layer).__name__}, whose statistics of samples cannot be private: use "
@@ -250,7 +249,7 @@ class DpSgd:
     @contextmanager
     def _trial(self) -> Iterator[None]:
         """Context of passes without dropout that use up no random numbers: a restart checks other steps."""
-        layers = [layer for _, layer in self._layers if isinstance(layer, _DropoutNd) and layer.training]
+        layers = [layer for _, layer in self._layers if isinstance(layer, DropoutBase) and layer.training]
         for layer in layers:
             layer.eval()
         try:

@@ -10,23 +10,21 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import torch
-from torch._C._dynamo import eval_frame
-from torch._C._functorch import is_legacy_batchedtensor
-from torch.autograd import forward_ad
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def is_transformed() -> bool:
     """Whether a transform of `torch.func`, or forward-mode differentiation, is running."""
-    return torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0
+    return internals.are_transforms_active() or internals.forward_ad._current_level >= 0
 
 
 def is_ordinary_backward(gradient: torch.Tensor) -> bool:
     """Whether a backward pass only needs numbers: it has no `create_graph`, no `is_grads_batched` and no transform."""
-    return not (torch.is_grad_enabled() or is_transformed() or is_legacy_batchedtensor(gradient))
+    return not (torch.is_grad_enabled() or is_transformed() or internals.is_legacy_batchedtensor(gradient))
 
 
 def refuse_second_derivative(layer: str, advice: str) -> None:
@@ -43,16 +41,27 @@ def eager(function: Function) -> Function:
 
     `torch.compiler.disable` does the same, but loads the compiler in scripts that do not use it, and adds a call.
     """
-    return _skipped(function, eval_frame._FrameAction.SKIP)
+    return _skipped(function, with_callees=True)
 
 
 def eager_frame(function: Function) -> Function:
     """The same only for the function itself: modules that it calls are compiled."""
-    return _skipped(function, eval_frame._FrameAction.DEFAULT)
+    return _skipped(function, with_callees=False)
 
 
-def _skipped(function: Function, of_callees: Any) -> Function:
-    strategy = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, of_callees)
-    eval_frame.set_code_exec_strategy(function.__code__, strategy)
+def skip_frames(function: Callable[..., Any], *, with_callees: bool) -> None:
+    """Let the compiler begin no graph in this function."""
+    actions = internals.FrameAction
+    strategy = internals.FrameExecStrategy(actions.SKIP, actions.SKIP if with_callees else actions.DEFAULT)
+    internals.set_code_exec_strategy(function.__code__, strategy)
+
+
+def _skipped(function: Function, *, with_callees: bool) -> Function:
+    for name in ("FrameAction", "FrameExecStrategy", "set_code_exec_strategy"):
+        if not internals.has(name):
+            internals.note_missing(name)
+            disabled: Function = torch.compiler.disable(function, recursive=with_callees)  # type: ignore[no-untyped-call]
+            return disabled
+    skip_frames(function, with_callees=with_callees)
     function._torchdynamo_disable = True  # type: ignore[attr-defined]
     return function

@@ -6,21 +6,23 @@ loss function. torch has no hook for this, so that check is replaced.
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any
 
 import torch
 from torch.amp.grad_scaler import GradScaler
 
+from hpctrain.torch_support import internals, patches
 
-@cache
+
 def create_scales_on_demand() -> None:
     """For all scalers of this process."""
-    check = GradScaler._check_scale_growth_tracker
+    patches.replace(patches.SCALER, _creating_scale)
 
+
+def _creating_scale(check: Any) -> Any:
     def with_scale(scaler: GradScaler, caller: str) -> Any:
         if scaler._scale is None:
-            scaler._lazy_init_scale_growth_tracker(torch.device(scaler._device))
+            internals.create_scale(scaler, torch.device(scaler._device))
         return check(scaler, caller)
 
-    GradScaler._check_scale_growth_tracker = with_scale  # type: ignore[method-assign,assignment]
+    return with_scale

@@ -9,27 +9,28 @@ subclass returns the result of one process; what it does not know raises ModelEr
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cache, wraps
 from types import MethodWrapperType
 from typing import Any, ClassVar, NoReturn, ParamSpec, TypeVar
 
 import torch
-from torch.optim.optimizer import _foreach_supported_types
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-plain = torch._C.DisableTorchFunctionSubclass
+plain: Callable[[], AbstractContextManager[object, None]] = internals.DisableTorchFunctionSubclass
 """`with plain():` is a context in which all parts are ordinary tensors with the local values, as fast as those.
 
 It holds for this thread, and for backward passes that start in it. Call the user's code outside, or in `typed()`.
 """
 
-typed = torch._C._EnableTorchFunction
+typed: Callable[[], AbstractContextManager[object, None]] = internals.EnableTorchFunction
 """`with typed():` undoes `plain()`, for the user's closures and hooks."""
 
 _METADATA = frozenset(
@@ -129,6 +130,9 @@ class TensorPart(torch.Tensor):
         return f"{type(self).__name__}(shape={tuple(self.shape)}, dtype={self.dtype})"
 
 
+patches.keep_for(TensorPart)
+
+
 @cache
 def _marked_class(own: type[torch.Tensor], marks: tuple[type[TensorPart], ...]) -> type[torch.Tensor]:
     if not marks:
@@ -137,8 +141,9 @@ def _marked_class(own: type[torch.Tensor], marks: tuple[type[TensorPart], ...]) 
     made: Any = type(
         first.__name__, (first, *others, own), {"_marks": marks, "_own_class": own, "compute": first.compute}
     )
-    if own in _foreach_supported_types:  # or optimizers would update such parameters one by one on a GPU
-        _foreach_supported_types.append(made)
+    if own in internals.types_of_optimizers:  # or optimizers would update such parameters one by one on a GPU
+        patches.add_type(patches.OPTIMIZER_TYPES, internals.types_of_optimizers, made)
+        patches.on_undo(patches.OPTIMIZER_TYPES, _marked_class.cache_clear)
     return made  # type: ignore[no-any-return]
 
 

@@ -14,8 +14,7 @@ from typing import Any
 
 import torch
 
-_KEPT_OUT = ("add_param_group", "zero_grad", "state_dict", "load_state_dict")
-_KINDS = (torch.optim.SGD, torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.Adam)  # AdamW uses the step of Adam
+from hpctrain.torch_support import patches
 
 
 def leave_compiler_unloaded() -> None:
@@ -27,11 +26,18 @@ def leave_compiler_unloaded() -> None:
     """
     if "torch._dynamo" in sys.modules:
         return
-    for name in _KEPT_OUT:
-        method = getattr(getattr(torch.optim.Optimizer, name), "__wrapped__", None)
-        if method is not None:  # torch._disable_dynamo finds the function to call there
-            method.__dict__.setdefault("__dynamo_disable", method)
-    for kind in _KINDS:
-        step: Any = kind.step
-        if step.__code__.co_name == "_use_grad":  # torch's wrapper, which disables gradients and breaks graphs
-            kind.step = torch.no_grad()(step.__wrapped__)  # type: ignore[method-assign]
+    for patch, wrap in ((patches.UNCOMPILED_METHODS, _plain_method), (patches.UNCOMPILED_STEPS, _plain_step)):
+        patches.replace(patch, *[wrap] * len(patch.targets))
+
+
+def _plain_method(method: Any) -> Any:
+    inner = getattr(method, "__wrapped__", None)
+    if inner is not None:  # torch._disable_dynamo finds the function to call there
+        inner.__dict__.setdefault("__dynamo_disable", inner)
+    return method
+
+
+def _plain_step(step: Any) -> Any:
+    if step.__code__.co_name == "_use_grad":  # torch's wrapper, which disables gradients and breaks graphs
+        return torch.no_grad()(step.__wrapped__)
+    return step

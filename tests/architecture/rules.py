@@ -26,7 +26,7 @@ MAY_IMPORT = {
     "arrays": {"layout"},
     "comm": {"layout", "arrays"},
     "costs": {"layout", "job", "compress"},
-    "collectives": {"layout", "arrays", "comm", "costs"},
+    "collectives": {"layout", "arrays", "comm", "costs", "torch_support"},
     "nn": {"layout", "arrays", "torch_support"},
     "torch_support": {"layout", "arrays"},
     "optim": {"layout", "arrays", "torch_support"},

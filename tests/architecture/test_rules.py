@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import rules
+import torch_rules
 from codebase import Codebase, Module
 
 RULES = [
@@ -26,6 +27,8 @@ RULES = [
     rules.a_librarys_model_names_no_strategy,
     rules.components_take_their_own_settings,
     rules.modules_say_what_they_are,
+    torch_rules.private_names_of_torch_are_in_one_table,
+    torch_rules.torch_is_changed_in_one_file,
 ]
 
 
@@ -47,7 +50,30 @@ def test_the_rules_see_the_package(codebase: Codebase) -> None:
 
 
 ADAPTER = "parallel.adapters.torch_trainable"
+PRIVATE_NAMES = [
+    "import torch\ntorch._C._current_graph_task_id()",
+    "import torch._dynamo",
+    "from torch.nn.modules.batchnorm import _NormBase",
+    "from torch.utils._pytree import tree_leaves",
+    "tensor._use_count()",
+    "getattr(optimizer, '_patch_step_function')",
+    "internals.not_in_the_table()",
+    "from sys import getrefcount",
+    "import dis",
+]
+PATCHES = [
+    "import torch\ntorch.tensor = ours",
+    "import torch as t\nsetattr(t.optim.SGD, 'step', ours)",
+    "from torch.amp import GradScaler\nGradScaler.step = ours",
+    "from torch.distributed import distributed_c10d\nvars(distributed_c10d).update(Store=ours)",
+    "internals.types_of_clipping.append(ours)",
+    "internals.rendezvous_handlers['env'] = ours",
+    "import torch\ntorch.library.Library('aten', 'IMPL')",
+    "from torch.nn.modules.module import register_module_forward_hook\nregister_module_forward_hook(ours)",
+]
 BAD = [
+    *((torch_rules.private_names_of_torch_are_in_one_table, ADAPTER, source) for source in PRIVATE_NAMES),
+    *((torch_rules.torch_is_changed_in_one_file, ADAPTER, source) for source in PATCHES),
     (rules.components_take_their_own_settings, "train.trainer", "from hpctrain.job.settings import Job as Settings"),
     (rules.components_take_their_own_settings, "train.trainer", "def f(job: settings.Job): ..."),
     (rules.output_is_printable, "layout.blocks", "print(name)"),

@@ -22,6 +22,7 @@ from hpctrain.comm.communicator import Communicator
 from hpctrain.comm.device_queue import IsDone
 from hpctrain.comm.operation import Op
 from hpctrain.errors import CommunicationError, EnvironmentProblem
+from hpctrain.torch_support import internals
 
 _ERRORS = {
     "TIMEOUT": "an operation has timed out",
@@ -122,6 +123,7 @@ class TorchNccl(_ProcessGroup):
         options._timeout = self._timeout
         options.global_ranks_in_group = self._world_ranks
         options.group_name = self._name
+        internals.require(internals.NCCL)
         self.process_group = dist.ProcessGroupNCCL(*self._members, options)
         # A sum that never ends must not hold up the default stream.
         with torch.cuda.stream(torch.cuda.Stream()):  # type: ignore[no-untyped-call]

@@ -8,9 +8,10 @@ import torch
 
 from hpctrain.compat.horovod.reduce_op import ReduceOp
 from hpctrain.compat.horovod.torch_allreduce import allreduce
+from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
 
 
-class SyncBatchNorm(torch.nn.modules.batchnorm._BatchNorm):
+class SyncBatchNorm(BatchNormBase):
     """Like `torch.nn.BatchNorm1d` and similar layers, but with the batches of all ranks together, also on CPUs.
 
     In training all ranks call it, for inputs (N, C, ...) of at least 2 dimensions; ranks may differ in N. It computes

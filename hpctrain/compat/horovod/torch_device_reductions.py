@@ -12,6 +12,7 @@ from hpctrain.compat.horovod.adasum import partners
 from hpctrain.compat.horovod.reduce_op import ReduceOp, Reduction
 from hpctrain.compat.horovod.sums import ScaleFactors
 from hpctrain.layout.blocks import block
+from hpctrain.torch_support import internals
 
 _ARRAYS = TorchArrays()
 _SHORTEST_MESSAGE_BYTES = 1 << 16  # shorter messages to every rank are not worth the bytes that they save
@@ -30,7 +31,7 @@ def fused_sum(group: Group, tensors: Sequence[torch.Tensor], scaling: ScaleFacto
         total = _scaled(group.all_reduce(_ARRAYS.flat(whole)), scaling).to(whole.dtype)
     if total.data_ptr() != tensors[0].data_ptr():
         parts = zip(torch.split(total, [len(flat) for flat in flats]), tensors, strict=True)
-        torch._foreach_copy_(list(tensors), [part.view(tensor.shape) for part, tensor in parts])
+        internals.foreach_copy(list(tensors), [part.view(tensor.shape) for part, tensor in parts])
 
 
 def all_reduce(reduction: Reduction, group: Group, tensor: torch.Tensor) -> torch.Tensor:

@@ -17,6 +17,7 @@ import torch
 from hpctrain.collectives.group import Group
 from hpctrain.compat.horovod.sums import ScaleFactors, Summand, in_batches
 from hpctrain.compat.horovod.torch_device_reductions import fused_sum
+from hpctrain.torch_support import internals
 
 FUSION_BYTES = 25 * 2**20  # as the buckets of DistributedDataParallel
 
@@ -66,6 +67,7 @@ class CollectiveStream:
     """The stream of one process set. `run` and `add_up` are called by all its ranks, under the `DeviceLock`."""
 
     def __init__(self, group: Group, device: torch.device | str) -> None:
+        internals.require(internals.HOROVOD)
         self._group = group
         self.device = torch.device(device)
         self._stream: Any = None
@@ -99,7 +101,7 @@ class CollectiveStream:
     def _queueing(self, calls: Sequence[DeviceCall]) -> Iterator[None]:
         """Context for the kernels of these calls, whatever the modes of this thread are."""
         is_inference = any(tensor.is_inference() for call in calls for tensor in call.tensors)
-        with self._as_current(), torch.inference_mode(is_inference), torch._C._DisableAutocast():
+        with self._as_current(), torch.inference_mode(is_inference), internals.DisableAutocast():
             for call in calls:
                 if call.ready is not None:
                     self._stream.wait_event(call.ready)

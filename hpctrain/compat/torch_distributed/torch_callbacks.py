@@ -20,6 +20,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from hpctrain.torch_support import internals, patches
+
 _LONGEST_NAME = 100  # callbacks may start collectives with further callbacks
 
 
@@ -75,8 +77,8 @@ def follow_futures() -> None:
 
     Once in a process; other futures are unchanged.
     """
-    futures = torch._C.Future
-    then, add_done_callback, collect_all = futures.then, futures.add_done_callback, torch._C._collect_all
+    futures = torch.Future
+    then, add_done_callback, collect_all = futures.then, futures.add_done_callback, internals.collect_all
 
     @wraps(then)
     def then_named(future: Any, callback: Callable[[Any], Any]) -> Any:
@@ -101,9 +103,4 @@ def follow_futures() -> None:
             name_callbacks(together, Origin(f"{origins[0].next_name()}>", origins[0].group))
         return together
 
-    for owner, name, named in (
-        (futures, "then", then_named),
-        (futures, "add_done_callback", add_named),
-        (torch._C, "_collect_all", collect_named),
-    ):
-        setattr(owner, name, named)
+    patches.replace(patches.FUTURES, lambda _: then_named, lambda _: add_named, lambda _: collect_named)

@@ -8,13 +8,12 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import HashStore
-from torch.distributed import ProcessGroup, ReduceOp, Work
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.distributed import HashStore, ProcessGroup, ReduceOp, Work
 
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.device.backend import connect
 from hpctrain.collectives.group import Group
+from hpctrain.torch_support import internals
 
 NUM_COMPARED = 256
 """NCCL hangs or corrupts data if calls differ. Hosts compare only the first ones, because they must meet for it."""
@@ -54,7 +53,7 @@ class DeviceGroup:
         """
         if not torch.cuda.is_initialized() and self._group.device_path != "gloo":  # type: ignore[no-untyped-call]
             return False
-        tensors = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
+        tensors = [leaf for leaf in internals.tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
         op = getattr(arguments[-1], "reduceOp", arguments[-1])
         op = getattr(op, "op", op) if isinstance(op, ReduceOp) else None  # a RedOpType counts as an instance
         if not tensors or op in _BITWISE or not all(map(self._is_supported, tensors)):
@@ -65,9 +64,9 @@ class DeviceGroup:
     def start(self, name: str, arguments: list[Any]) -> Any:
         """Call this method of NCCL's group, which writes to its first argument. Returns its work, if it has one."""
         method = getattr(self._process_group, name, None) or getattr(self._process_group, OLD_NAMES[name])
-        plain = tree_map_only(torch.Tensor, _contiguous, arguments)
+        plain = internals.tree_map_only(torch.Tensor, _contiguous, arguments)
         work = method(*plain)
-        for target, copy in zip(tree_leaves(arguments[0]), tree_leaves(plain[0]), strict=True):
+        for target, copy in zip(internals.tree_leaves(arguments[0]), internals.tree_leaves(plain[0]), strict=True):
             if copy is not target:
                 if work is not None:
                     work.wait()

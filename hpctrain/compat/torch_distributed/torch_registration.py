@@ -8,10 +8,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
-from torch._C._dynamo import eval_frame
-from torch.distributed import Backend, ProcessGroup, Work, distributed_c10d
+from torch.distributed import ProcessGroup, Work, distributed_c10d
 from torch.distributed.algorithms.join import Join, Joinable
-from torch.distributed.rendezvous import _rendezvous_handlers
 
 from hpctrain.compat.torch_distributed.torch_callbacks import follow_futures
 from hpctrain.compat.torch_distributed.torch_process_group import HpctrainProcessGroup
@@ -19,9 +17,9 @@ from hpctrain.compat.torch_distributed.torch_rendezvous import MpiBackend, MpiSt
 from hpctrain.compat.torch_distributed.torch_work import BackgroundWork
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import correct_slurm_variables, detect_launcher, set_torchrun_variables
-
-OLDEST, NEWEST = (2, 10), (2, 16)
-"""The supported versions of torch, which were tested. In 2.6 a functional collective never returns."""
+from hpctrain.torch_support import internals, patches
+from hpctrain.torch_support.internals import NEWEST, OLDEST
+from hpctrain.torch_support.torch_autograd import skip_frames
 
 
 def register() -> None:
@@ -30,10 +28,10 @@ def register() -> None:
     Raises EnvironmentProblem for a version of torch that is not supported.
     """
     check_version(torch.__version__)
-    Backend.register_backend("hpctrain", create, extended_api=True, devices=["cpu", "cuda"])
-    _rendezvous_handlers["env"] = env_rendezvous(_rendezvous_handlers["env"])
+    internals.require(internals.BACKEND)
+    patches.register_backend(create, env_rendezvous)
     if not distributed_c10d.is_mpi_available():
-        vars(distributed_c10d).update(_MPI_AVAILABLE=True, ProcessGroupMPI=MpiBackend, Store=MpiStore)
+        patches.replace(patches.MPI_BACKEND, lambda _: True, lambda _: MpiBackend, lambda _: MpiStore)
     follow_futures()
     keep_works_of_join()
     keep_from_flight_recorder()
@@ -50,10 +48,9 @@ def keep_from_compiler(methods_of: type) -> None:
     It would compile them when a compiled model calls them, and fail. `torch.compiler.disable` does the same, but also
     loads the compiler in scripts that do not use it.
     """
-    as_it_is = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, eval_frame._FrameAction.SKIP)
     for attribute in vars(methods_of).values():
         if isinstance(attribute, FunctionType):
-            eval_frame.set_code_exec_strategy(attribute.__code__, as_it_is)
+            skip_frames(attribute, with_callees=True)
 
 
 def keep_works_of_join() -> None:
@@ -71,7 +68,7 @@ def keep_works_of_join() -> None:
         works[joinable] = work
         return work
 
-    Join.notify_join_context = staticmethod(notify_and_keep)  # type: ignore[method-assign]
+    patches.replace(patches.JOIN, lambda _: staticmethod(notify_and_keep))
 
 
 def keep_from_flight_recorder() -> None:
@@ -79,16 +76,16 @@ def keep_from_flight_recorder() -> None:
 
     It needs a backend written in C++. Torch recognizes other groups by their lack of device types, but ours state them.
     """
-    attach = getattr(distributed_c10d, "_maybe_attach_flight_recorder", None)
-    if attach is None:
+    if not internals.has("attach_flight_recorder"):
         return
+    attach = internals.attach_flight_recorder
 
     @wraps(attach)
     def attach_to_others(pg: ProcessGroup, *args: Any, **kwargs: Any) -> None:
         if not isinstance(pg, HpctrainProcessGroup):
             attach(pg, *args, **kwargs)
 
-    vars(distributed_c10d).update(_maybe_attach_flight_recorder=attach_to_others)
+    patches.replace(patches.FLIGHT_RECORDER, lambda _: attach_to_others)
 
 
 def check_version(version: str) -> None:

@@ -9,8 +9,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Any
 
-from torch._C._distributed_c10d import Store
-from torch.distributed import GroupMember
+from torch.distributed import GroupMember, Store
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.collectives.device.torch_store import common_store

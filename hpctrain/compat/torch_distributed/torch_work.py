@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._autograd import _profiler_enabled
 from torch.distributed import DistBackendError, Work
 
 from hpctrain.comm.background import HOW_TO_GET_THREADS, BackgroundTask, BackgroundWorker, limited_thread_level
@@ -19,6 +18,7 @@ from hpctrain.comm.communicator import Steps
 from hpctrain.compat.torch_distributed.torch_callbacks import Origin, name_callbacks
 from hpctrain.compat.torch_distributed.torch_operands import Operand
 from hpctrain.errors import CommunicationError, EnvironmentProblem
+from hpctrain.torch_support import internals
 
 _MOST_CALLBACKS = 10_000  # maximum number of threads: a callback may wait for another one, which needs its own thread
 
@@ -79,7 +79,7 @@ class BackgroundWork(Work):
         self._failure: BaseException | None = None
         self.source = -1
         self._in_profile: torch.futures.Future[None] | None = None
-        if _profiler_enabled():
+        if internals.profiler_enabled():
             self._in_profile = torch.futures.Future()
             with torch.profiler.record_function(f"hpctrain:{name}") as event:
                 event._call_end_callbacks_on_future(self._in_profile)

@@ -15,11 +15,11 @@ from zlib import crc32
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
@@ -45,8 +45,8 @@ class Buffers:
         self._statistics = statistics
         self._must_be_alike = must_be_alike
         modules = [*model.named_modules()]
-        self._own = [(name, module._buffers) for name, module in modules if not isinstance(module, _NormBase)]
-        self._of_norms = [(name, module._buffers) for name, module in modules if isinstance(module, _NormBase)]
+        self._own = [(name, module._buffers) for name, module in modules if not isinstance(module, NormBase)]
+        self._of_norms = [(name, module._buffers) for name, module in modules if isinstance(module, NormBase)]
         self._stamps: dict[str, Stamp] = {}
         self.note_agreement()
 
@@ -148,7 +148,7 @@ def _bytes(tensor: torch.Tensor) -> np.ndarray:
 
 def statistics_of(model: torch.nn.Module) -> list[torch.Tensor]:
     """The running means and variances of its normalisation layers."""
-    norms = (module for module in model.modules() if isinstance(module, _NormBase))
+    norms = (module for module in model.modules() if isinstance(module, NormBase))
     return [buffer for norm in norms for buffer in norm.buffers() if buffer.is_floating_point()]
 
 

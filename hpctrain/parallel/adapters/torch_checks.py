@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from inspect import Parameter, signature
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from hpctrain.arrays.library import dtype_name, library_of
 from hpctrain.errors import EnvironmentProblem, ModelError
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_deferred_init import random_numbers
 
 
@@ -20,13 +21,28 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
     Raises EnvironmentProblem if it cannot train at all.
     """
     remedy = 'load a module with 2.10 or newer, or pip install "torch>=2.10"'
-    if not hasattr(torch._C, "_storage_Use_Count"):  # CPU builds before 2.8
+    if torch.__version__ < "2.8.0a0" and not internals.has("storage_use_count"):  # CPU builds before 2.8
         raise EnvironmentProblem(f"torch {torch.__version__} is too old: {remedy}")
     if torch.__version__ < "2.10.0a0":
         warn(
             f"torch {torch.__version__} loses the hooks of weights that an autograd.Function saves inside "
             f"torch.utils.checkpoint, so gradients of such models can be wrong: {remedy}"
         )
+
+
+def require_features(degrees: Mapping[str, int], *, shards_weights: bool, has_placements: bool = False) -> None:
+    """Raise EnvironmentProblem if the installed torch lacks something that a mesh with these axes needs."""
+    features = {
+        internals.TRAINING: True,
+        internals.TENSOR: degrees["tensor"] > 1 or has_placements,
+        internals.PIPELINE: degrees["pipeline"] > 1,
+        internals.DOMAIN: degrees["domain"] > 1,
+        internals.EXPERTS: degrees["experts"] > 1,
+        internals.SHARDS: shards_weights,
+    }
+    for feature, is_used in features.items():
+        if is_used:
+            internals.require(feature)
 
 
 def check_trained(model: torch.nn.Module) -> None:

@@ -18,6 +18,7 @@ from hpctrain.arrays.library import library_of
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, named_buffers
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_snapshot import Stamp
 
@@ -160,4 +161,4 @@ def _fill(tensors: Sequence[torch.Tensor], flat: torch.Tensor) -> None:
         flat = flat.to(tensors[0].dtype)  # then one kernel copies all
     parts = torch.split(flat, [tensor.numel() for tensor in tensors])
     shaped = [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
-    torch._foreach_copy_([tensor.data for tensor in tensors], shaped)
+    internals.foreach_copy([tensor.data for tensor in tensors], shaped)

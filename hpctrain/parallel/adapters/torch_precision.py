@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.collectives.group import Group
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.precision import Precision
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _SIXTEEN_BITS = torch.bfloat16, torch.float16
@@ -138,4 +138,4 @@ class Untrained:
 
 
 def _computing_in_sixteen_bits(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    return (module for module in model.modules() if not isinstance(module, _NormBase))
+    return (module for module in model.modules() if not isinstance(module, NormBase))

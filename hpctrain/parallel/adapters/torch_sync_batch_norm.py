@@ -15,14 +15,15 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 
 
 @dataclass
@@ -96,7 +97,7 @@ def count_samples(model: torch.nn.Module, *, counts: bool) -> None:
 @contextmanager
 def without_samples(model: torch.nn.Module) -> Iterator[None]:
     """Context for passes of a placeholder, which do not count in the statistics of normalisation layers."""
-    norms = [module for module in model.modules() if isinstance(module, _NormBase)]
+    norms = [module for module in model.modules() if isinstance(module, NormBase)]
     buffers = [(buffer, buffer.clone()) for norm in norms if norm not in _REPLICAS for buffer in norm.buffers()]
     count_samples(model, counts=False)
     try:
@@ -120,7 +121,7 @@ class SyncBatchNorm(torch.nn.SyncBatchNorm):
             raise ModelError(replicas.refusal)
         self._check_input_dim(input)
         rows = vars(input).get("_rows")  # see `torch_slabs`: without rows, the ranks of a domain have the same numbers
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             result = self._normalise(input, replicas, 1 if rows else replicas.per_sample)
         if rows:
             vars(result)["_rows"] = rows

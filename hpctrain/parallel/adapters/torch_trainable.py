@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 from torch.autograd.graph import get_gradient_edge
-from torch.utils.checkpoint import CheckpointFunction
 
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CommunicationError, ModelError
@@ -47,6 +46,7 @@ from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import on_plain_tensors, plain
 
 if TYPE_CHECKING:
@@ -158,6 +158,11 @@ class TorchTrainable:
         for optimizer in optimizers if plan.weight_sync.has_optimizer_state else ():
             self._handles += refuse_state(optimizer)
         self._has_raised = False  # whether a pass or a step has raised, and other ranks do not know it yet
+        self._note_missing_names(plan)
+
+    def _note_missing_names(self, plan: Plan) -> None:
+        for note in internals.take_notes() if plan.world.rank == 0 else ():
+            self._warn(note)
 
     def _fill_bucket(
         self, slots: Sequence[Slot], plan: Plan, kept_as: Mapping[torch.Tensor, torch.dtype]
@@ -366,6 +371,7 @@ class TorchTrainable:
         self._handles += self._typed.watch(self._nodes)
         typed = weakref.proxy(self._typed)  # autograd keeps the hooks
         terms.is_apart = lambda: typed.has_earlier
+        self._note_missing_names(plan)
         return self._typed
 
     def num_gradient_changes(self) -> int:
@@ -380,7 +386,7 @@ class TorchTrainable:
 
     def before_step(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
         """Gives the owned parts to the optimizer. Raises ModelError for a gradient without a gradient buffer."""
-        if torch._C._current_graph_task_id() != -1:
+        if internals.graph_task_id() != -1:
             raise ModelError(
                 "optimizer.step() was called during backward(), by a hook of a gradient. Gradients are averaged at "
                 "the end of the pass, so call step() after backward()"
@@ -506,7 +512,7 @@ class TorchTrainable:
         self._computed.clear()
         end = partial(self._end_pass)
         self._pass = weakref.ref(end, partial(_on_dropped, weakref.ref(self)))
-        torch.autograd.Variable._execution_engine.queue_callback(end)
+        internals.queue_callback(end)
 
     def _end_pass(self) -> None:
         self._pass, self._learns_parts = None, False
@@ -527,7 +533,7 @@ class TorchTrainable:
 
     def end_failed_pass(self) -> None:
         """On a GPU, autograd's thread may discard its callback only after the exception has reached the loop."""
-        if torch._C._current_graph_task_id() == -1:
+        if internals.graph_task_id() == -1:
             self._drop_pass(self._pass)
 
     def _drop_pass(self, failed: weakref.ref[Any] | None) -> None:
@@ -574,5 +580,5 @@ def _untracked(model: torch.nn.Module, parameter: torch.Tensor) -> str:
 
 def _is_in_checkpoint() -> bool:
     """Whether the current backward pass is that of a reentrant checkpoint, inside the user's pass."""
-    code = CheckpointFunction.backward.__code__
+    code = internals.checkpoint_code
     return any(frame.f_code is code for frame, _ in walk_stack(sys._getframe()))

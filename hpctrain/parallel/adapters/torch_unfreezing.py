@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpctrain.parallel.step_hooks import EvenSteps
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ class Unfreezing:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the model."""
         if self._is_unfrozen() and self.catch_up():
-            return self._model._wrapped_call_impl(*args, **kwargs)  # type: ignore[no-untyped-call]
+            return torch.nn.Module.__call__(self._model, *args, **kwargs)
         return self._inner(*args, **kwargs)
 
     def _is_unfrozen(self) -> bool:
@@ -62,7 +63,7 @@ class Unfreezing:
         if not self._is_unfrozen():
             return False
         synchronizer = self._synchronizer
-        is_in_pass = is_transformed() or torch._C._current_graph_task_id() != -1
+        is_in_pass = is_transformed() or internals.graph_task_id() != -1
         if is_in_pass or synchronizer.state.gathering or not isinstance(synchronizer.join_hooks, EvenSteps):
             return False
         trained = {

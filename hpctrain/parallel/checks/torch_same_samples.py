@@ -14,6 +14,7 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.checks.same_samples import check_same_samples
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
@@ -59,7 +60,7 @@ class SampleCheck:
     @eager
     def agree(self, model: torch.nn.Module, *given: Any) -> None:
         """Check the samples, and give the ranks the same random numbers, on the CPU and on the model's GPU."""
-        with torch._C._DisableFuncTorch():  # inside a transform, tensors have no memory to read
+        with internals.DisableFuncTorch():  # inside a transform, tensors have no memory to read
             states = {device: random_state(device) for device in (_CPU, next(model.parameters()).device)}
             drawn = crc32(b"".join(state.numpy().data for state in states.values())) if model.training else 0
             if not self.check(given, drawn):

@@ -24,6 +24,7 @@ from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import Conversions, HookedCall, ShownTensors, by_path, has_hooks
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
@@ -72,7 +73,7 @@ def hiding_rows(kept: KeptActivations) -> Iterator[None]:
         yield
     finally:
         hidden = {}
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             for _, name, own in kept.new():
                 if rows_of(own):
                     hidden[id(own)] = own.detach()
@@ -139,7 +140,7 @@ class _AllRows:
     label: str
 
     def whole(self, own: torch.Tensor) -> torch.Tensor:
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             whole = self.this.mode.whole(own, self.rows).clone() if self.rows else own.clone()
             if whole.requires_grad:
                 HookedActivation.mark(whole, _pass=self.this)
@@ -152,7 +153,7 @@ class _AllRows:
                 f"with domain=..., a hook must not change the number of rows or positions of {self.label}, dim "
                 f"{rows.dim} of {tuple(whole.shape)}: do that in a layer"
             )
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             whole = apply_operator(Operator(backward=self._mean), whole)
             return mode.mark(mode.own_part(rows, whole).clone(), rows) if rows else whole.clone()
 

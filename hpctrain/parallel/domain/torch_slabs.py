@@ -31,8 +31,6 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-from torch._C._functorch import get_unwrapped, is_batchedtensor, maybe_get_bdim
-from torch._C._functorch import is_functorch_wrapped_tensor as is_wrapped
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
@@ -40,6 +38,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.tensor_axis import Operator
 from hpctrain.nn.torch_operator import apply_operator
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor, tensors_in
 
@@ -144,7 +143,7 @@ class RowsMode(TorchFunctionMode):
     def mark(self, x: torch.Tensor, rows: Rows) -> torch.Tensor:
         """The same tensor, marked as having these rows."""
         x._rows = rows  # type: ignore[attr-defined]
-        if is_wrapped(x):  # a transform returns the tensor inside
+        if internals.is_wrapped(x):  # a transform returns the tensor inside
             self.mark(_inside_transform(x, rows), rows)
         return x
 
@@ -284,15 +283,15 @@ class RowsMode(TorchFunctionMode):
 def rows_of(x: Any) -> Rows | None:
     """Which rows of images it has, if it does."""
     rows: Rows | None = getattr(x, "_rows", None)
-    if rows is None and is_tensor(x) and is_wrapped(x) and (rows := rows_of(get_unwrapped(x))):
+    if rows is None and is_tensor(x) and internals.is_wrapped(x) and (rows := rows_of(internals.get_unwrapped(x))):
         _inside_transform(x, rows)
     return rows
 
 
 def _inside_transform(x: torch.Tensor, rows: Rows) -> torch.Tensor:
     """The tensor that a transform of `torch.func` has wrapped. Raises ModelError if its rows are in another dim."""
-    inside = get_unwrapped(x)
-    if is_batchedtensor(x) and maybe_get_bdim(x) - inside.dim() >= rows.dim:
+    inside = internals.get_unwrapped(x)
+    if internals.is_batchedtensor(x) and internals.maybe_get_bdim(x) - inside.dim() >= rows.dim:
         raise ModelError("with domain=..., vmap must map over a dim before the rows, such as that of the samples")
     return inside
 

@@ -35,6 +35,7 @@ from hpctrain.parallel.domain.torch_layers import to_samples
 from hpctrain.parallel.domain.torch_slabs import Rows, RowsMode, rows_of
 from hpctrain.parallel.parts.torch_kept_activations import KeptActivations
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 
@@ -219,7 +220,7 @@ class SplitSamples:
 
     def _complete_gradient(self, gradient: torch.Tensor) -> torch.Tensor:
         """That of a whole input: as for the weights, the mean over the ranks."""
-        if not torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]  # in `autograd.grad`
+        if not internals.is_checkpoint_valid():  # in `autograd.grad`
             raise ModelError(
                 "with domain=..., loss_fn gets the outputs of only some samples, so it cannot differentiate them by "
                 "the inputs: call torch.autograd.grad in the forward() of the model, and return the derivative"

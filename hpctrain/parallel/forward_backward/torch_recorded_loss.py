@@ -6,7 +6,6 @@ recorder notes the factors that Python may have derived from the samples, as in 
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
 from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import name_of
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor, tensors_in
 
@@ -82,6 +82,7 @@ class LossRecorder(TorchFunctionMode):
 
     def __init__(self, arguments: Any, num_samples: int) -> None:
         super().__init__()
+        internals.require(internals.LOSS_CHECK)
         self.given: list[torch.Tensor] = []
         self._num_samples = num_samples
         self._calls: list[_TorchCall] = []
@@ -160,9 +161,7 @@ class LossRecorder(TorchFunctionMode):
         for number in numbers:
             is_literal = any(number is constant for constant in code.co_consts)
             if isinstance(number, int) and any(number % count == 0 for count in self._read or ()):
-                # Python has one object for each small integer, so only the instruction shows where it comes from.
-                loads = dis.opname[code.co_code[frame.f_lasti - 2]]
-                is_literal = loads == "LOAD_SMALL_INT" or (is_literal and loads == "LOAD_CONST")
+                is_literal = internals.is_literal_operand(frame, number)
             if not is_literal:
                 yield number
 

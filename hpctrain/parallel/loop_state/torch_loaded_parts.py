@@ -25,6 +25,7 @@ from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import unmarked
 
 SAVE_WHOLE = (
@@ -94,8 +95,7 @@ def check_model_parts(
 
 def _is_strict() -> bool:
     """The argument of the current `load_state_dict`, which torch does not pass to hooks."""
-    code = torch.nn.Module.load_state_dict.__code__
-    return any(frame.f_code is code and frame.f_locals["strict"] for frame, _ in walk_stack(sys._getframe()))
+    return any(internals.strictly_loaded_by(frame) is not None for frame, _ in walk_stack(sys._getframe()))
 
 
 def refuse_same_parts(plan: Plan, call: str, of_stage: Iterable[torch.Tensor], parts: Iterable[torch.Tensor]) -> None:

@@ -20,6 +20,7 @@ from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, unmarked
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -42,7 +43,7 @@ class MasterWeights:
         layers: list[Any] = [
             layer for layer in model.modules() if not self._rounded.isdisjoint(_tensors_of(layer).values())
         ]
-        self._hooks = [layer._register_state_dict_hook(LocalHook(self._after_state_dict)) for layer in layers]
+        self._hooks = [layer.register_state_dict_post_hook(LocalHook(self._after_state_dict)) for layer in layers]
         self._hooks += [layer.register_load_state_dict_pre_hook(LocalHook(self._before_load)) for layer in layers]
 
     @contextmanager
@@ -129,7 +130,7 @@ class Master(TensorPart):
             if master._master._version != version:
                 master._changed()
         with plain():
-            is_view = torch.is_tensor(result) and torch._C._is_alias_of(result, self._master)  # type: ignore[attr-defined]
+            is_view = torch.is_tensor(result) and internals.is_alias_of(result, self._master)
         return self.of(result, self._changed) if is_view and not result.requires_grad else result
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]

@@ -19,6 +19,7 @@ import torch
 from torch.nn.modules import module as torch_module
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, eager_frame, is_transformed
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, is_tensor
 
@@ -43,7 +44,7 @@ Conversions = Mapping[Path, Conversion]
 
 def is_users(hook: Any) -> bool:
     """Whether a hook may look at activations."""
-    while isinstance(hook, partial | torch_module._WrappedHook):
+    while isinstance(hook, partial | internals.WrappedHook):
         hook = hook.func if isinstance(hook, partial) else hook.hook
     return not (getattr(hook, "__module__", None) or "").startswith(_NOT_USERS)
 
@@ -114,7 +115,7 @@ def counting_changes() -> Iterator[None]:
 def shares_memory(first: torch.Tensor, second: torch.Tensor) -> bool:
     """False for tensors without memory of their own: sparse ones, and those in a transform of `torch.func`."""
     has_memory = not is_transformed() and first.layout == second.layout == torch.strided
-    return has_memory and torch._C._is_alias_of(first, second)  # type: ignore[attr-defined]
+    return has_memory and internals.is_alias_of(first, second)
 
 
 class ShownTensors:
@@ -125,7 +126,7 @@ class ShownTensors:
 
     def add(self, whole: torch.Tensor, own: torch.Tensor, conversion: Conversion) -> None:
         """The model continues with `own`."""
-        if torch._C._current_graph_task_id() == -1 and not own.is_inference():
+        if internals.graph_task_id() == -1 and not own.is_inference():
             self._shown.append((whole, own, own._version, conversion))
 
     @eager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
@@ -10,6 +9,8 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
+
+from hpctrain.torch_support import internals
 
 _CONTAINERS = (list, dict, set, deque)
 _MOST_ITEMS = 16  # of a container whose items are searched
@@ -99,7 +100,7 @@ def _is_foreign(module: str) -> bool:
 @lru_cache(maxsize=1024)
 def names_in(code: CodeType) -> tuple[frozenset[str], frozenset[str], bool]:
     """The attributes and outer variables of a function, those that it assigns to, and whether it adds to any object."""
-    steps, names = [*dis.get_instructions(code)], frozenset(code.co_names)
+    steps, names = [*internals.get_instructions(code)], frozenset(code.co_names)
     assigned = frozenset(step.argval for step in steps if step.opname in _STORES)
     texts = {text for text in code.co_consts if isinstance(text, str) and text.isidentifier()}
     names |= texts if "getattr" in names else set()

@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.modules.conv import _ConvNd
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
@@ -33,6 +32,7 @@ from hpctrain.parallel.pipeline.torch_stage_checks import (
     tolerating_errors,
 )
 from hpctrain.torch_support.torch_assignments import watch_assignments
+from hpctrain.torch_support.torch_layer_kinds import ConvBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
@@ -87,11 +87,11 @@ class ModuleBlocks:
         counted.
         """
         layers = [type(its) for its in self._module.modules()]
-        of_convolutions = sum(issubclass(its, _ConvNd) for its in layers) > layers.count(torch.nn.Linear)
+        of_convolutions = sum(issubclass(its, ConvBase) for its in layers) > layers.count(torch.nn.Linear)
         found = []
         for _, block in self._blocks:
             if of_convolutions:
-                work = sum(isinstance(its, _ConvNd) for its in block.modules())
+                work = sum(isinstance(its, ConvBase) for its in block.modules())
             else:
                 looked_up = (torch.nn.Embedding, torch.nn.EmbeddingBag)
                 multiplied = (its for its in block.modules() if not isinstance(its, looked_up))

@@ -16,6 +16,7 @@ from hpctrain.parallel.checks.late_reads import LateReads
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ChunkEnded, ModuleChunk
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, filled, shape_only
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -73,7 +74,7 @@ class ForwardChunk(ModuleChunk):
             return True
         is_first, self._has_trained = not self._has_trained, True
         self._had_nan = any(self._nans.take())
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             for tensor in tensors:
                 self._nans.add(tensor.detach().sum().isnan())
         return is_first or self._had_nan
@@ -160,7 +161,7 @@ class ForwardChunk(ModuleChunk):
         if self._has_begun:
             return layer(*args, **kwargs)
         self.__dict__["_has_begun"] = True
-        if x.requires_grad and not torch._C._is_fwd_grad_enabled():  # in a reentrant checkpoint, which does not know x
+        if x.requires_grad and not internals.is_fwd_grad_enabled():  # in a reentrant checkpoint, which does not know x
             self.__dict__["may_detach"] = False
         given = [*args, *kwargs.values()]
         first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
@@ -214,5 +215,5 @@ def _without_gradient(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _has_nan(value: Any) -> bool:
-    with torch._C.DisableTorchFunctionSubclass():  # logits of some classes refuse to be added up
+    with internals.DisableTorchFunctionSubclass():  # logits of some classes refuse to be added up
         return any(bool(its.detach().sum().isnan()) for its in tensors_in(value))

@@ -23,8 +23,6 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.nn.modules.dropout import _DropoutNd
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import KeyedDropout
@@ -32,7 +30,9 @@ from hpctrain.parallel.checks.torch_same_samples import random_state
 from hpctrain.parallel.parts.torch_user_hooks import without_hooks
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
 from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
+from hpctrain.torch_support.torch_layer_kinds import DropoutBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
@@ -223,7 +223,7 @@ def _probability(layer: torch.nn.Module) -> float | None:
     """That of the dropout in a layer of torch that needs the mode; None for other layers."""
     if isinstance(layer, torch.nn.MultiheadAttention):
         return float(layer.dropout)
-    return layer.p if isinstance(layer, _DropoutNd) and not isinstance(layer, KeyedDropout) else None
+    return layer.p if isinstance(layer, DropoutBase) and not isinstance(layer, KeyedDropout) else None
 
 
 @contextmanager
@@ -261,11 +261,12 @@ def _keying(draws: PassDraws | None, module: torch.nn.Module | None, *, on_gpu: 
         yield
 
 
-class _KeyedOperators(TorchDispatchMode):
+class _KeyedOperators(internals.TorchDispatchMode):
     """Computes random operators for each sample with a seed of its own. Without `draws`, all have the same seed."""
 
     def __init__(self, draws: PassDraws | None, module: torch.nn.Module | None = None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        internals.require(internals.DRAWS)
         self._draws, self._module = draws, module
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -284,7 +285,8 @@ class _KeyedOperators(TorchDispatchMode):
         device = torch.device(first.device if isinstance(first, torch.Tensor) else kwargs.get("device") or "cpu")
         generator = torch.default_generator
         if device.type == "cuda":
-            generator = torch.cuda.default_generators[torch.cuda._utils._get_device_index(device, optional=True)]
+            index = torch.cuda.current_device() if device.index is None else device.index
+            generator = torch.cuda.default_generators[index]
         state, results = generator.get_state(), []
         if seeds is None:
             result = func(*args, **kwargs)
@@ -309,7 +311,7 @@ class _KeyedOperators(TorchDispatchMode):
         if self._draws is None:
             return [0] * (shape[0] if shape else 1) or None
         ids = self._draws.ids.tolist() if shape else [-1]
-        if shape and shape[0] != len(ids) and not (shape[0] % len(ids) == 0 and _has_heads_with_samples()):
+        if shape and shape[0] != len(ids) and not (shape[0] % len(ids) == 0 and internals.is_in_attention()):
             return None
         key = self._draws.next_key()
         return key and [hash((*key, sample)) for sample in ids]
@@ -322,11 +324,6 @@ class _KeyedOperators(TorchDispatchMode):
             if id(layer) in names:
                 return f'"{names[id(layer)]}" ({type(layer).__name__})'
         return "of one of its functions"
-
-
-def _has_heads_with_samples() -> bool:
-    """Whether torch's attention is running, whose weights are (samples * heads, positions, positions)."""
-    return any(frame.f_code.co_name == "multi_head_attention_forward" for frame, _ in walk_stack(sys._getframe()))
 
 
 def _of_sample(value: Any, first: Any, shape: Sequence[int], number: int, num_samples: int) -> Any:

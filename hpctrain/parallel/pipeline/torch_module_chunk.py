@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.pipeline.torch_other_stages import computing_with, stage_of
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with
@@ -68,7 +68,7 @@ class ModuleChunk(torch.nn.Module):
         """
         for layer in layers:
             hooks = (hook for hook in layer._forward_pre_hooks.values() if isinstance(hook, SpectralNorm))
-            prefixes = [""] if isinstance(layer, _SpectralNorm) else [hook.name for hook in hooks]
+            prefixes = [""] if isinstance(layer, internals.SpectralNorm) else [hook.name for hook in hooks]
             names = (prefix + name for prefix in prefixes for name in ("_u", "_v"))
             self._vectors += [vector for name in names if (vector := layer._buffers.get(name)) is not None]
         return self._vectors

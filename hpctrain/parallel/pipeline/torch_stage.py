@@ -30,6 +30,7 @@ from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_d
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
 from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, plain
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
@@ -274,9 +275,9 @@ class _StageState(OrderedDict[str, Any]):
 
     def keys(self) -> Any:
         """`load_state_dict` begins with this; torch's own error about missing keys would not say where they are."""
-        frame = sys._getframe(1)
-        if frame.f_code is torch.nn.Module.load_state_dict.__code__ and frame.f_locals["strict"]:
-            for key, parameter in frame.f_locals["self"].named_parameters():
+        module = internals.strictly_loaded_by(sys._getframe(1))
+        if module is not None:
+            for key, parameter in module.named_parameters():
                 if key in getattr(self, "of_others", ()) and key not in self and not isinstance(parameter, TensorPart):
                     self.of_others[key].refuse("load_state_dict() of a whole model")
         return super().keys()

@@ -13,13 +13,13 @@ from itertools import chain
 from typing import Any, NoReturn
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import ModelError, is_out_of_memory
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_hooks import hooks_called_by
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
+from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, NormBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
@@ -113,16 +113,16 @@ def _first_samples(number: int, tensor: torch.Tensor) -> torch.Tensor:
     return tensor[:number].clone()
 
 
-def batch_norms(module: torch.nn.Module) -> Mapping[str, _NormBase]:
+def batch_norms(module: torch.nn.Module) -> Mapping[str, NormBase]:
     """The layers that, in training mode, use or keep statistics of a batch, by name."""
     return {
         name: layer
         for name, layer in module.named_modules()
-        if isinstance(layer, _BatchNorm) or (isinstance(layer, _NormBase) and layer.track_running_stats)
+        if isinstance(layer, BatchNormBase) or (isinstance(layer, NormBase) and layer.track_running_stats)
     }
 
 
-def refuse_statistics(norms: Mapping[str, _NormBase]) -> None:
+def refuse_statistics(norms: Mapping[str, NormBase]) -> None:
     """Raise ModelError if one of these `batch_norms` would compute statistics."""
     for name, layer in norms.items():
         if layer.training or layer.running_mean is None:
@@ -138,7 +138,7 @@ def set_mode(module: torch.nn.Module, *, training: bool) -> None:
     """For a trial pass. Layers with running statistics use them, because a pipeline computes them in no other way."""
     module.train(training)
     for layer in module.modules():
-        if isinstance(layer, _NormBase) and layer.track_running_stats:
+        if isinstance(layer, NormBase) and layer.track_running_stats:
             layer.training = False
 
 

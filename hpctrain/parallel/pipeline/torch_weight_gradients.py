@@ -24,6 +24,7 @@ import torch
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.parallel.domain.torch_slabs import rows_of
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.torch_support.torch_part import TensorPart, plain, unmarked
 
@@ -145,7 +146,7 @@ class WeightGradients:
 
     def _note_task(self, _: torch.Tensor) -> None:
         """A model may call `autograd.grad` itself, even during this pass, if it computes activations again."""
-        self._task = torch._C._current_graph_task_id()
+        self._task = internals.graph_task_id()
 
 
 class _Call(torch.autograd.Function):
@@ -172,7 +173,7 @@ class _Call(torch.autograd.Function):
                     wanted = wanted[0], False, wanted[2]
                 return _FORMULAS[type(layer)](layer, gradient, x, weight, wanted)
 
-        if owner._under_way is not None and any(wanted[1:]) and torch._C._current_graph_task_id() == owner._task:
+        if owner._under_way is not None and any(wanted[1:]) and internals.graph_task_id() == owner._task:
             like_weight = gradient.new_empty(1).expand(unmarked(weight).shape)  # whose values are no longer needed
             owner._under_way.layers.append((parameters, lambda later: make(like_weight, (False, *later))[1:]))
             wanted = wanted[0], False, False
@@ -222,7 +223,7 @@ def _add(layer: Any, weight: torch.Tensor, gradient: torch.Tensor, x: torch.Tens
     total = weight.grad
     if total is None or isinstance(total, TensorPart) or total.dtype != gradient.dtype or weight._backward_hooks:
         return False
-    if not torch.autograd._is_checkpoint_valid() or not is_ordinary_backward(gradient):  # type: ignore[no-untyped-call]
+    if not internals.is_checkpoint_valid() or not is_ordinary_backward(gradient):
         return False  # `autograd.grad`, or a pass for only some inputs
     if isinstance(layer, torch.nn.Linear):
         add_matmul(total, gradient.reshape(-1, layer.out_features).T, x.reshape(-1, layer.in_features))

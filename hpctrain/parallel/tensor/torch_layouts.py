@@ -18,6 +18,7 @@ import torch
 from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.parts.torch_user_hooks import Path, by_path
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_kept_tensors import kept_in, variables_of
 from hpctrain.torch_support.tracing.torch_recorded_pass import is_same
@@ -80,7 +81,7 @@ class Activations:
         self._keep(name, {"out": outputs})
 
     def _keep(self, name: str, nest: Any) -> None:
-        if torch._C._current_graph_task_id() != -1 or torch._C._are_functorch_transforms_active():
+        if internals.graph_task_id() != -1 or internals.are_transforms_active():
             return
         with plain():
             for path, tensor in by_path(nest):

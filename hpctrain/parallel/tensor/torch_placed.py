@@ -49,6 +49,7 @@ from hpctrain.parallel.tensor.torch_split_linear import Matrix, SplitLinear, spl
 from hpctrain.parallel.tensor.torch_split_norm import num_features, share_features
 from hpctrain.parallel.tensor.torch_used_in_parts import PartialGradients, refuse_input_gradients
 from hpctrain.parallel.tensor.torch_whole_module import WholeModule
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
@@ -405,7 +406,7 @@ class PlacedLayers:
 
     def agree(self, *given: Any) -> None:
         """See `SampleCheck.agree`. All ranks of the axis."""
-        with torch._C.DisableTorchFunction():  # on the domain axis, compare only the rows of this rank
+        with internals.DisableTorchFunction():  # on the domain axis, compare only the rows of this rank
             self._samples.agree(self.model, *given)
 
     @cached_property

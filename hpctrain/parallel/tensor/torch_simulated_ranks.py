@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import torch
 
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.torch_support import internals
 
 T = TypeVar("T")
 
@@ -92,7 +93,7 @@ class SimulatedRanks:
         results: list[T] = []
 
         def outermost(x: torch.Tensor) -> torch.Tensor:
-            with torch._C._DisableFuncTorch():
+            with internals.DisableFuncTorch():
                 results.extend(self.run(work))
             return x
 

@@ -18,6 +18,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.loss import SplitClasses, weighted_targets
 from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_transformed
 
 
@@ -89,14 +90,14 @@ class SplitLogits(torch.Tensor):
         """The same numbers as SplitLogits."""
         if compiler := sys.modules.get("torch._dynamo"):  # it would call functions that are refused
             compiler.config.nontraceable_tensor_subclasses.add(cls)
-        with torch._C.DisableTorchFunctionSubclass():
+        with internals.DisableTorchFunctionSubclass():
             made = logits.as_subclass(cls)
         made.classes = classes
         return made
 
     def plain(self) -> torch.Tensor:
         """The same numbers as an ordinary tensor."""
-        with torch._C.DisableTorchFunctionSubclass():
+        with internals.DisableTorchFunctionSubclass():
             return self.as_subclass(torch.Tensor)
 
     def _best_class(self, dim: int | None = None, keepdim: bool = False) -> torch.Tensor | None:
@@ -127,7 +128,7 @@ class SplitLogits(torch.Tensor):
                 "compute the loss with hpctrain.cross_entropy(outputs, targets), or place the last layer with "
                 "column(gather=True)"
             )
-        with torch._C.DisableTorchFunctionSubclass():
+        with internals.DisableTorchFunctionSubclass():
             result = func(*args, **(kwargs or {}))
         its = args[0]
         if not isinstance(result, torch.Tensor):
@@ -167,7 +168,7 @@ def cross_entropy(
     All ranks that share the layer must call this, and get the same number. Raises ModelError for other shapes and
     targets.
     """
-    if torch._C._is_torch_function_mode_enabled() and not torch.compiler.is_compiling():  # it sees one function
+    if internals.is_function_mode_enabled() and not torch.compiler.is_compiling():  # it sees one function
         named: dict[str, Any] = {"label_smoothing": label_smoothing, "ignore_index": ignore_index}
         return torch.overrides.handle_torch_function(cross_entropy, (), outputs, targets, reduction=reduction, **named)
     if outputs.shape[:-1] != targets.shape:

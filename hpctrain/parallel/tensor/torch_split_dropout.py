@@ -13,6 +13,7 @@ from hpctrain.layout.blocks import block
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.torch_same_samples import random_state
+from hpctrain.torch_support import internals
 
 Cuts = tuple[tuple[int, int] | None, ...]
 """For each call of a layer in a pass: the divided dim of its input, and its whole length; None: not divided."""
@@ -44,7 +45,7 @@ class DropoutCalls:
         if len({*self._cuts}) == 1:
             return self._cuts[0]
         state = 0 if device is None else crc32(random_state(device).numpy().data)
-        if torch._C._current_graph_task_id() == -1:
+        if internals.graph_task_id() == -1:
             number = self._number % len(self._cuts)
             self._number += 1
             if device is not None:

@@ -8,11 +8,11 @@ from math import prod
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.tensor.torch_split_linear import CONVOLUTIONS
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 
 
 def num_features(layer: torch.nn.Module) -> int:
@@ -20,14 +20,14 @@ def num_features(layer: torch.nn.Module) -> int:
     if type(layer) in (torch.nn.LayerNorm, torch.nn.RMSNorm) and len(layer.normalized_shape) == 1:  # type: ignore[arg-type]
         return int(layer.normalized_shape[0])  # type: ignore[index]
     if _has_channels_apart(layer):
-        return int(layer.num_features if isinstance(layer, _NormBase) else layer.groups)  # type: ignore[arg-type]
+        return int(layer.num_features if isinstance(layer, NormBase) else layer.groups)  # type: ignore[arg-type]
     return int(layer.num_channels) if type(layer) is torch.nn.GroupNorm else 0
 
 
 def _has_channels_apart(layer: Any) -> bool:
     """Whether it computes each channel by itself, as BatchNorm and depthwise convolutions do."""
     of_one_each = isinstance(layer, CONVOLUTIONS) and layer.groups == layer.in_channels == layer.out_channels
-    return of_one_each or isinstance(layer, _NormBase)
+    return of_one_each or isinstance(layer, NormBase)
 
 
 def share_features(layer: Any, axis: TensorAxis) -> Callable[[], None]:
@@ -35,7 +35,7 @@ def share_features(layer: Any, axis: TensorAxis) -> Callable[[], None]:
 
     Means over features are computed over all ranks. Returns a function that undoes this.
     """
-    if isinstance(layer, _NormBase):
+    if isinstance(layer, NormBase):
         return lambda: None
     if _has_channels_apart(layer):
         groups, layer.groups = layer.groups, len(layer.weight)

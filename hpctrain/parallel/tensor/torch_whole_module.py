@@ -46,13 +46,14 @@ from hpctrain.parallel.tensor.torch_cut import Cut
 from hpctrain.parallel.tensor.torch_layouts import UNKNOWN, USED_IN_PARTS, WHOLE, Layout, Layouts
 from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor, own_part, whole_value
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, eager_frame
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, typed, unmarked
 from hpctrain.torch_support.tracing.torch_kept_tensors import has_users_code
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor
 
 _CALLING = __name__, HookedCall.__module__, torch.nn.Module.__module__  # the code between a caller and `forward`
-_CALLS = "_wrapped_call_impl", "_call_impl", "inner"
+_CALLS = torch.nn.Module.__call__.__name__, "_call_impl", "inner"
 
 
 class UnknownPart(TensorPart):
@@ -270,7 +271,7 @@ class WholeModule:
     @eager_frame
     def in_pass(self, name: str, arguments: Iterable[Any] = ()) -> Iterator[None]:
         """Context of an outermost call. `arguments`: of the model, which may fill lists among them. All ranks."""
-        if self._is_in_pass or torch._C._current_graph_task_id() != -1:
+        if self._is_in_pass or internals.graph_task_id() != -1:
             yield
             return
         action = f"a forward pass of {name}"
@@ -353,7 +354,7 @@ class _SplitCall(HookedCall):
         whole = self._whole
         if whole.is_inside:
             self._was_inside = True
-        elif torch._C._current_graph_task_id() == -1:
+        elif internals.graph_task_id() == -1:
             self._was_inside = whole.is_called_by_own_code()
         return self._was_inside
 
@@ -534,7 +535,7 @@ def _as_input(tensor: torch.Tensor) -> torch.Tensor:
 def _is_same_everywhere(tensor: torch.Tensor, group: Group, label: str) -> bool:
     """Whether all ranks have the same values, up to rounding. All ranks."""
     require_in_step(group, label)
-    with torch._C._DisableFuncTorch(), torch._C.DisableTorchFunction():
+    with internals.DisableFuncTorch(), internals.DisableTorchFunction():
         values = torch.func.debug_unwrap(tensor).detach().reshape(-1).real.float().nan_to_num(0, 0, 0)
         factors = torch.arange(len(values), device=values.device, dtype=values.dtype).cos()
         own = np.array([len(values), float(values.norm()), float(values @ factors)])

@@ -24,6 +24,7 @@ from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.data.order import Indices
 from hpctrain.errors import DataError, HpctrainError, SettingsError
 from hpctrain.resilience.stop_request import SIGNALS
+from hpctrain.torch_support import internals, patches
 
 Collate = Callable[[list[Any]], Any]
 
@@ -113,6 +114,8 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
             f"the loader chooses the samples of each rank itself, and has no argument {unknown[0]}: it takes shuffle, "
             f"drop_last, collate_fn, worker_init_fn, {', '.join(OPTIONS)}"
         )
+    if options.get("num_workers"):
+        internals.require(internals.WORKERS)
     given = {**options, "worker_init_fn": partial(_start_worker, options.get("worker_init_fn"))}
     try:
         return DataLoader(source, None, sampler=sampler, collate_fn=_same, generator=torch.Generator(), **given)
@@ -145,10 +148,9 @@ def _start_worker(of_user: Callable[[int], None] | None, number: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     rank: Any = multiprocessing.parent_process()  # with forkserver it is not the parent of the system
     threading.Thread(target=_end_when_parent_asks, args=(rank.pid,), daemon=True).start()
-    worker: Any = torch.utils.data._utils.worker
-    info = worker._worker_info
+    info: Any = torch.utils.data.get_worker_info()
     values = {**{key: getattr(info, key) for key in ("id", "num_workers", "seed")}, "dataset": info.dataset.dataset}
-    worker._worker_info = replace(info, **values) if hasattr(info, "__dataclass_fields__") else type(info)(**values)
+    patches.set_worker_info(replace(info, **values) if hasattr(info, "__dataclass_fields__") else type(info)(**values))
     if of_user:
         of_user(number)
 

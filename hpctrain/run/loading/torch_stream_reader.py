@@ -10,7 +10,6 @@ from functools import cached_property
 from itertools import count, islice
 from typing import Any
 
-import torch
 from torch.utils.data import IterableDataset
 
 from hpctrain.errors import DataError
@@ -18,6 +17,7 @@ from hpctrain.run.loading.batch_source import Replica
 from hpctrain.run.loading.stream_reader_id import WatchedWorkerInfo, reading_as
 from hpctrain.run.loading.torch_checksum import checksum
 from hpctrain.run.loading.torch_reader import Collate, Failure, KeyedGenerators, collated
+from hpctrain.torch_support import internals, patches
 
 Place = Mapping[str, Any]
 """Where a reader is. "batches": those of the pass so far. "next": the checksum of the following one; None at the end.
@@ -49,8 +49,7 @@ class ReadBatch:
 
     def pin_memory(self) -> ReadBatch:
         """For torch's DataLoader."""
-        pin: Any = torch.utils.data._utils.pin_memory.pin_memory
-        return replace(self, data=pin(self.data))
+        return replace(self, data=internals.pin_memory(self.data))
 
 
 @dataclass(frozen=True)
@@ -97,7 +96,7 @@ class StreamReader(IterableDataset[ReadBatch | Failure]):
         self._worker = number
         seed = hash((self.seed, self.epoch, self.reads.number, number)) % 2**62
         self._info = WatchedWorkerInfo(id=number, num_workers=len(self.places), seed=seed, dataset=self.dataset)
-        torch.utils.data._utils.worker._worker_info = self._info  # type: ignore[assignment]
+        patches.set_worker_info(self._info)
         if self.worker_init_fn:
             with reading_as(self.reads):
                 self.worker_init_fn(number)

@@ -11,9 +11,9 @@ from math import nan, prod
 from typing import Any
 
 import torch
-from torch._C._autograd import _profiler_enabled
 
 from hpctrain.nn.torch_matmul import PROFILED
+from hpctrain.torch_support import internals
 
 _PRODUCT = re.compile(r"aten::(add|badd)?(mm|bmm|mv)_?$")
 _ATTENTION = re.compile(r"aten::_scaled_dot_product_(flash|efficient|cudnn)_attention")
@@ -28,14 +28,14 @@ class FlopCounter:
 
     def __init__(self) -> None:
         self._profile: Any = None
-        self._is_running = not _profiler_enabled()  # there can only be one
+        self._is_running = not internals.profiler_enabled()  # there can only be one
         if self._is_running:
             profile: Any = torch.autograd.profiler.profile
             self._profile = profile(record_shapes=True).__enter__()
 
     def stop(self) -> None:
         """It may be called again."""
-        if self._is_running and _profiler_enabled():
+        if self._is_running and internals.profiler_enabled():
             self._profile.__exit__(None, None, None)
         elif self._is_running:  # a profiler of the script has replaced it
             self._profile = None

@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from hpctrain.arrays.freed_memory import only_new_objects, returning_freed_memory
 from hpctrain.arrays.library import library_of
 from hpctrain.base.formatting import size
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_init_recorder import RECORDER, AsOnCPU, Recorder, exchange
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -46,6 +47,7 @@ def deferred_init(make: Callable[..., M], *args: Any, **kwargs: Any) -> M:
     recorder = Recorder()
     states = random.getstate(), np.random.get_state()
     try:
+        internals.require(internals.DEFERRED)
         with only_new_objects(), returning_freed_memory():
             with AsOnCPU(recorder), recorder:
                 module = make(*args, **kwargs)

@@ -16,9 +16,9 @@ from zlib import crc32
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 SMALL_BYTES = 64 * 1024  # tensors up to this size are ordinary ones
@@ -102,7 +102,7 @@ def _with_memory(tensor: torch.Tensor, memory: dict[int, torch.UntypedStorage]) 
     return its.set_(memory[storage._cdata], tensor.storage_offset(), tensor.size(), tensor.stride())
 
 
-class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class Recorder(internals.TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Context in which torch's operators compute as usual, but the large tensors they create are "meta" tensors
     without memory.
     """
@@ -125,7 +125,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Called by torch for each operator, below autograd."""
-        with torch._C.DisableTorchFunction():
+        with internals.DisableTorchFunction():
             try:
                 return self._call(function, args, kwargs or {})
             except NotFollowed as failure:
@@ -296,7 +296,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 def exchange(tensor: torch.Tensor, other: torch.Tensor) -> None:
     """Give `tensor` the values and memory of `other`, on any device, while it stays the same Python object."""
-    torch._C._swap_tensor_impl(tensor, other.detach().requires_grad_(tensor.requires_grad))
+    internals.swap_tensor_impl(tensor, other.detach().requires_grad_(tensor.requires_grad))
 
 
 def _changed(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Iterator[torch.Tensor]:

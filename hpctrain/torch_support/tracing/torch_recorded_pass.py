@@ -10,11 +10,10 @@ from math import floor, log2, sqrt
 from typing import Any
 
 import torch
-from torch.autograd import forward_ad
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpctrain.arrays.library import library_of
 from hpctrain.errors import ModelError, is_out_of_memory
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
 
@@ -84,7 +83,7 @@ def record_pass(
 
     def begin(name: str, _: Any, args: Any, kwargs: Any) -> None:
         look_for_draws()
-        seen.has_forward_mode |= forward_ad._current_level >= 0
+        seen.has_forward_mode |= internals.forward_ad._current_level >= 0
         running.append(len(seen.calls))
         seen.calls.append(LayerCall(name, first_tensor((args, kwargs))))
 
@@ -174,7 +173,7 @@ def _widened_stand_in(tensor: torch.Tensor) -> torch.Tensor:
     return torch.as_strided(widened(row), tensor.shape, tensor.stride(), tensor.storage_offset())
 
 
-class _StayWide(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _StayWide(internals.TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Context in which functions that request fewer bits are ignored, and constants with fewer bits are accepted."""
 
     @classmethod

@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
-from torch.nn.modules.batchnorm import _NormBase
 
 from hpctrain.arrays.library import library_of
 from hpctrain.arrays.memory_order import axes_in_memory
+from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_kept_tensors import containers_in, variables_of
 
 _SAMPLED = 256  # elements compared to detect a change through `.data`, which torch does not count
@@ -87,10 +88,10 @@ class BufferSnapshot:
                     else:
                         copies[name] = _Copy(tensor, tensor.clone(), None)
                 elif before is None or not before.fits(tensor):
-                    stamp = None if isinstance(module, _NormBase) else Stamp.of(tensor)
+                    stamp = None if isinstance(module, NormBase) else Stamp.of(tensor)
                     copies[name] = _Copy(tensor, tensor.clone(), stamp)
         for alike in reused.values():
-            torch._foreach_copy_([copy.values for copy in alike], [copy.tensor for copy in alike])
+            internals.foreach_copy([copy.values for copy in alike], [copy.tensor for copy in alike])
 
     @torch.no_grad()
     def put_back(self) -> None:

@@ -9,7 +9,7 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from hashlib import sha256
 from itertools import chain
@@ -20,6 +20,7 @@ import torch
 
 from hpctrain.errors import EnvironmentProblem
 from hpctrain.launch.environment import cxx_compiler
+from hpctrain.torch_support import internals
 
 
 def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
@@ -30,9 +31,10 @@ def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
             f"training.compile needs a C++ compiler on the compute nodes, but there is no {cxx_compiler()}: name one "
             "in the environment variable CXX, or omit the setting"
         )
-    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
-
-    cache = Path(default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
+    internals.require(internals.COMPILE)
+    if not internals.has("functorch_config"):
+        internals.note_missing("functorch_config")
+    cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
     make_cache_private(cache)
     backend = partial(_compile_once, cache)
     for module in modules:
@@ -61,14 +63,13 @@ def make_cache_private(cache: Path) -> None:
 
 def _compile_once(cache: Path, graph: torch.fx.GraphModule, inputs: Sequence[Any]) -> Any:
     """A backend of `torch.compile`. It communicates with nobody, so ranks may need different graphs."""
-    from torch._dynamo import lookup_backend
-    from torch._functorch import config
-
     kinds = [(x.shape, x.dtype, x.device) for x in inputs if torch.is_tensor(x)]
     name = sha256(f"{graph.code}{kinds}".encode()).hexdigest()[:32]
-    # Otherwise every rank would compile the backward pass later, outside of the lock.
-    with first_alone(cache / f"hpctrain-{name}.lock"), config.patch(force_non_lazy_backward_lowering=True):
-        return lookup_backend("inductor")(graph, [*inputs])
+    with_backward = nullcontext()
+    if internals.has("functorch_config"):  # otherwise every rank compiles the backward pass later, outside of the lock
+        with_backward = internals.functorch_config.patch(force_non_lazy_backward_lowering=True)
+    with first_alone(cache / f"hpctrain-{name}.lock"), with_backward:
+        return internals.lookup_backend("inductor")(graph, [*inputs])
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from hpctrain.job.settings import Model
 from hpctrain.job.settings import Optimizer as OptimizerSettings
 from hpctrain.models.build import build_nn
 from hpctrain.optim.build import build_optimizer
-from hpctrain.parallel.adapters.gradients import torch_gradients
+from hpctrain.torch_support import internals
 
 SHARED = {"gradient_sync": "node_shared"}
 READ: dict[str, dict[str, Any]] = {
@@ -148,7 +148,7 @@ def test_gradients_that_a_loop_keeps_stay_as_they_were(
 def test_before_torch_2_12_a_loop_is_warned_of_gradients_that_will_change(
     nodes: Group, keep: Callable[[torch.Tensor], torch.Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch_gradients, "hasattr", lambda _, name: name != "_swap_data_ptr_", raising=False)
+    monkeypatch.setattr(internals, "has", lambda name: name != "swap_data_ptr")
     model, optimizer = make_trained(group=nodes)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")

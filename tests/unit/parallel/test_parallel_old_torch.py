@@ -9,7 +9,8 @@ from hpctrain.errors import EnvironmentProblem
 
 
 def test_an_old_torch_is_named(monkeypatch):
-    monkeypatch.delattr(torch._C, "_storage_Use_Count")
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.7.1"))
+    monkeypatch.setattr("hpctrain.torch_support.internals.has", lambda name: name != "storage_use_count")
     model = torch.nn.Linear(2, 2)
     address = model.weight.data_ptr()
     with pytest.raises(EnvironmentProblem, match=r"torch \d\S+ is too old: .* 2\.10 or newer"):

@@ -18,14 +18,13 @@ from math import inf, prod
 from typing import Any, Protocol
 
 import torch
-from torch._guards import CompileContext
-from torch.utils._foreach_utils import _foreach_supported_types
 
 from hpctrain.arrays.parts import among_zeros, take_part
 from hpctrain.collectives.group import Group
 from hpctrain.errors import ModelError
 from hpctrain.layout.parts import Parts, held_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, name_of
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -204,7 +203,7 @@ class GradientPart(TensorPart):
         name = name_of(func)
         if name == "__hash__":
             return id(self)
-        if name in _OF_MEMORY and CompileContext.try_get():  # torch.compile copies the layout of each `p.grad`
+        if name in _OF_MEMORY and internals.compile_context():  # torch.compile copies the layout of each `p.grad`
             return super().describe(func, args, kwargs)
         if name == "dtype":
             return self._dtype
@@ -332,9 +331,6 @@ class GradientPart(TensorPart):
         ranks.all_reduce(found, "max")
 
 
-_foreach_supported_types.append(GradientPart)  # so that clip_grad_norm_() asks for all norms at once
-
-
 def _alive(ranks: weakref.ref[GradientRanks]) -> GradientRanks:
     if (found := ranks()) is None:
         raise ModelError(
@@ -390,7 +386,10 @@ def _reduce(name: str, func: Function, args: tuple[Any, ...], kwargs: Mapping[st
     filled, asked = [piece if len(piece) else zeros[piece.dtype] for piece in pieces], {"dtype": dtype} if dtype else {}
     combine: Function
     if name in _NORMS:
-        combine, own = partial(torch.linalg.vector_norm, ord=order), torch._foreach_norm(filled, float(order), **asked)
+        combine, own = (
+            partial(torch.linalg.vector_norm, ord=order),
+            internals.foreach_norm(filled, float(order), **asked),
+        )
         numbers = torch.stack(own).double()
     else:
         (piece,), (nothing, combine) = pieces, _REDUCTIONS[name]
@@ -435,7 +434,7 @@ def _with_wholes(
         if (source := part.source).whole is None:
             source.whole = source.layout.gather(source.piece, _meet(name, [part])).to(part._dtype)
             storage = source.whole.untyped_storage()
-            gathered.append((source, storage, torch._C._storage_Use_Count(storage._cdata)))
+            gathered.append((source, storage, internals.storage_use_count(storage._cdata)))
     try:
         return _call_with_wholes(name, func, args, kwargs, gathered)
     except BaseException:
@@ -469,6 +468,6 @@ def _call_with_wholes(
             result = target
         del given, options, seen
     for source, storage, num_uses in gathered:
-        if torch._C._storage_Use_Count(storage._cdata) == num_uses:
+        if internals.storage_use_count(storage._cdata) == num_uses:
             source.release_whole()
     return result

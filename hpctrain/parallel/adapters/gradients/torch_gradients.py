@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
-from sys import getrefcount
 from typing import Any, Protocol
 
 import torch
@@ -18,6 +17,7 @@ from hpctrain.parallel.adapters.gradients.torch_temporary_gradients import Gradi
 from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_storage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
+from hpctrain.torch_support import internals
 
 _MOST_NAMES = 8  # maximum number of names in one warning
 
@@ -80,15 +80,17 @@ class GradientsInBuffers:
     def _view(self, parameter: torch.Tensor) -> torch.Tensor:
         return in_own_storage(self._places[parameter].shaped(self._slots[parameter]))
 
-    def _num_uses(self, parameter: torch.Tensor) -> int:
+    def _num_uses(self, parameter: torch.Tensor) -> float:
         """Number of references to its view, and to tensors with the same memory, such as `p.grad.detach()`."""
         # In older versions of torch, Python's count misses a view that is the `grad` of another parameter.
-        in_torch: int = self._views[parameter]._use_count()  # type: ignore[attr-defined]
-        return getrefcount(self._views[parameter]) + in_torch + self._num_tensors(parameter)
+        in_torch: float = internals.tensor_use_count(self._views[parameter])
+        in_python: float = internals.reference_count(self._views[parameter])
+        return in_python + in_torch + self._num_tensors(parameter)
 
-    def _num_tensors(self, parameter: torch.Tensor) -> int:
-        """Number of tensors with the memory of its view."""
-        return torch._C._storage_Use_Count(self._storages[parameter]._cdata)
+    def _num_tensors(self, parameter: torch.Tensor) -> float:
+        """Number of tensors with the memory of its view. Counts are NaN if this torch does not provide them."""
+        count: float = internals.storage_use_count(self._storages[parameter]._cdata)
+        return count
 
     def _vacate(self, parameter: torch.Tensor) -> None:
         """Called before something else is written to its place in the gradient buffer."""
@@ -98,8 +100,8 @@ class GradientsInBuffers:
         if is_own and self._num_uses(parameter) == self._num_own_uses:
             return
         copy, storage = self._view(parameter).clone(), self._storages[parameter]
-        if hasattr(storage, "_swap_data_ptr_"):
-            storage._swap_data_ptr_(copy.untyped_storage())
+        if internals.has("swap_data_ptr"):
+            internals.swap_data_ptr(storage, copy.untyped_storage())
         else:  # before torch 2.12, tensors made of it, such as p.grad.detach(), keep this memory
             if self._num_tensors(parameter) > self._num_own_tensors and not self._is_in_place(parameter.grad, storage):
                 warnings.warn(

@@ -35,6 +35,7 @@ from hpctrain.parallel.adapters.gradients.torch_local_gradients import LocalGrad
 from hpctrain.parallel.adapters.torch_parameters import OwnedPart, ParameterPlace
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
+from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_constructors import watch_constructors
 from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
 from hpctrain.torch_support.torch_part import plain
@@ -144,6 +145,7 @@ class TypedGradients:
         self.is_shown = True
         plan.world.calls.recorder.divides_model = True  # ranks that wait for each other end the job
         watch_constructors()
+        patches.add_type(patches.CLIPPING_TYPES, internals.types_of_clipping, GradientPart)
         if self._in_stages:
             create_scales_on_demand()
 

@@ -43,6 +43,7 @@ from hpctrain.parallel.data.weight_sync.replicated import FullyShardedWeights
 from hpctrain.parallel.data.weight_sync.torch_bucket_gather import BucketGather, GatheredBucket, Gathering
 from hpctrain.parallel.data.weight_sync.torch_parameter_switch import ParameterSwitch
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightsOnDemand
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import plain
 
 _START = -1, -1, False  # in the place of the last two buckets, before the first of a pass
@@ -172,7 +173,7 @@ class TorchWeightsOnDemand(FullyShardedWeights):
         self._whole = {n: whole for n, whole in self._whole.items() if n in kept and not self._is_outdated(n)}
         is_coming = self._coming is not None and self._coming[0] == number and not self._is_outdated(number)
         self._next[self._last] = number
-        last = self._last[1], number, torch._C._current_graph_task_id() != -1
+        last = self._last[1], number, internals.graph_task_id() != -1
         expected = self._next.get(last, -1)
         with self._group.calls.purpose("gather of weights"):
             is_alike = self._agree(index, bucket=number, prefetch=(is_coming, expected))

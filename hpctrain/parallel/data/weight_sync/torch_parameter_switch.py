@@ -20,6 +20,7 @@ from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import (
     unmarked_class,
     unsharded_class,
 )
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, plain
 
 
@@ -80,7 +81,7 @@ class ParameterSwitch:
         with plain():
             gradient, requires_grad = parameter.grad, parameter.requires_grad
             parameter.grad = None
-            torch._C._swap_tensor_impl(parameter, other)
+            internals.swap_tensor_impl(parameter, other)
             marks = parameter._marks if isinstance(parameter, TensorPart) else ()
             parameter.__class__ = own_class
             for mark in reversed(marks):

@@ -23,13 +23,10 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
-from torch._subclasses.fake_tensor import UnsupportedOperatorException
-from torch.fx import traceback as fx_traceback
-from torch.nn.utils import parametrize
-from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.checkpoint import CheckpointPolicy
 
 from hpctrain.errors import ModelError
+from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_assignments import watch_assignments
 from hpctrain.torch_support.torch_part import TensorPart, plain
 
@@ -108,10 +105,9 @@ class _Unflatten:
     These would replace parameters which have it, even if nothing changes. Others they keep.
     """
 
-    _HIDDEN_FROM = torch.nn.Module._apply.__code__, parametrize._maybe_set.__code__
-
     def __get__(self, *_: Any) -> Callable[..., ShardedTensor]:
-        if any(frame.f_code in self._HIDDEN_FROM for frame, _ in islice(walk_stack(sys._getframe()), 4)):
+        hidden_from = internals.apply_code, internals.maybe_set_code
+        if any(frame.f_code in hidden_from for frame, _ in islice(walk_stack(sys._getframe()), 4)):
             raise AttributeError("__tensor_unflatten__")
         return _unflatten
 
@@ -129,7 +125,8 @@ class ShardedTensor(torch.Tensor):
     _sharded_view: _View
     _sharded_is_parameter = False
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    # As for a Parameter, torch skips this method and goes on to `__torch_dispatch__`.
+    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]
@@ -250,7 +247,7 @@ def _name(tensor: ShardedTensor) -> str:
 def _make(
     weight: ShardedWeight | None, key: torch.Tensor, view: _View, kind: type[ShardedTensor] = ShardedTensor
 ) -> ShardedTensor:
-    tensor: ShardedTensor = torch.Tensor._make_wrapper_subclass(
+    tensor: ShardedTensor = internals.make_wrapper_subclass(
         kind, view.size, view.stride, view.offset, dtype=view.dtype, device=view.device, storage_size=0
     )
     tensor._sharded_weight, tensor._sharded_key, tensor._sharded_view = weight, key, view
@@ -262,13 +259,9 @@ def _values(tensor: ShardedTensor) -> torch.Tensor:
     if weight is not None:
         return view.of(weight.source.read(weight.index))
     # The tag of activation checkpointing: the compiled backward pass gathers again, instead of keeping the result.
-    meta = fx_traceback.current_meta
-    fx_traceback.current_meta = {**meta, "recompute": CheckpointPolicy.MUST_RECOMPUTE, "ac_graph_id": 2**30}
-    try:
+    with patches.tagging_nodes(recompute=CheckpointPolicy.MUST_RECOMPUTE, ac_graph_id=2**30):
         key = tensor._sharded_key
         return view.of(torch.ops.hpctrain.gather(key, view.weight_numel, view.weight_dtype, view.device))
-    finally:
-        fx_traceback.current_meta = meta
 
 
 def _call(
@@ -342,7 +335,7 @@ def _views_by(
     func: Any, base: _View, args: tuple[Any, ...], kwargs: tuple[tuple[str, Any], ...]
 ) -> _View | list[_View] | None:
     """The results of a view operator; None if strides cannot describe them, as for conj()."""
-    with _disable_current_modes():
+    with internals.disable_current_modes():
         weights = torch.empty(base.weight_numel, dtype=base.weight_dtype, device="meta")
         found = func(base.of(weights), *args, **dict(kwargs))
     tensors = [found] if isinstance(found, torch.Tensor) else found
@@ -365,7 +358,7 @@ def _write(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
     for target in targets:
         if isinstance(target, ShardedTensor):
             if (weight := target._sharded_weight) is None:
-                raise UnsupportedOperatorException(func)  # torch.compile then leaves it out of the graph
+                raise internals.UnsupportedOperator(func)  # torch.compile then leaves it out of the graph
             if weight not in changed:
                 changed[weight] = weight.source.read(weight.index)
     originals: dict[int, torch.Tensor] = {}
@@ -393,27 +386,15 @@ def _refuse(func: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
     )
 
 
-_LIBRARY = torch.library.Library("hpctrain", "FRAGMENT")  # type: ignore[no-untyped-call]
-_LIBRARY.define(  # type: ignore[no-untyped-call]
-    "gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor",
-    tags=(torch.Tag.cudagraph_unsafe,),  # a replay would not gather
-)
-
-
 def _gather(key: torch.Tensor, *_: Any) -> torch.Tensor:
     weight = ShardedWeight.by_number[int(key)]
     return weight.source.read(weight.index).clone()  # compiled code may use the memory for something else
 
 
-_LIBRARY.impl("gather", _gather, "CompositeExplicitAutograd")  # type: ignore[no-untyped-call]
-torch.library.register_fake(
-    "hpctrain::gather", lambda key, numel, dtype, device: torch.empty(numel, dtype=dtype, device=device), lib=_LIBRARY
-)
-
-
 def sharded_like(parameter: torch.Tensor, weight: ShardedWeight) -> ShardedTensor:
     """A sharded tensor for all elements of this parameter, which has no gaps in memory."""
     _keep_compiler_out()
+    patches.define_gather(_gather, lambda key, numel, dtype, device: torch.empty(numel, dtype=dtype, device=device))
     watch_assignments(ShardedTensor, lambda tensor: f'the weights "{_name(tensor)}"')
     with plain():
         size, dtype = tuple(parameter.shape), parameter.dtype

@@ -1,0 +1,282 @@
+"""Every change that the package makes to torch itself: why, who gets it, and how it is undone.
+
+A feature supplies the new behaviour, and only the functions of this file install it. Hooks and attributes of the user's
+own model and optimizers are not changes to torch: `close` of that model removes them.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from typing import Any
+
+from hpctrain.torch_support import internals
+
+
+class Undone(Enum):
+    """When a patch ends."""
+
+    AT_CLOSE = "by `hpctrain.close()` of the last distributed model"
+    WITH_PARTS = "by `hpctrain.close()` of the last distributed model, unless the program still has a part of a tensor"
+    AT_ONCE = "at the end of the call that needs it"
+    NEVER = "when the process ends"
+
+
+@dataclass(frozen=True)
+class TorchPatch:
+    """Changes with one reason. `targets` are what they change, each as "module:attribute"."""
+
+    targets: tuple[str, ...]
+    reason: str
+    who: str
+    undone: Undone
+
+
+_WITH_GRADIENT_PARTS = "loops and tasks with stages, split layers, sharded gradients, fp16 or `read_gradients=False`"
+_WITH_WEIGHT_PARTS = "models with stages, split layers or sharded parameters"
+_of_backend = partial(TorchPatch, who="programs that import `hpctrain.compat.torch_distributed`", undone=Undone.NEVER)
+_of_jobs = partial(TorchPatch, who="jobs that create the optimizer, if the compiler is not loaded", undone=Undone.NEVER)
+_C10D = "torch.distributed.distributed_c10d"
+
+OPTIMIZER_HOOK = TorchPatch(
+    ("torch.optim.optimizer:register_optimizer_step_pre_hook",),
+    "A public hook refuses an optimizer that `distribute` did not get, whose steps would let ranks drift apart.",
+    "every caller of `distribute`",
+    Undone.AT_CLOSE,
+)
+PARAMETER_HOOK = TorchPatch(
+    ("torch.nn.modules.module:register_module_parameter_registration_hook",),
+    "A public hook counts weights while a model is created.",
+    "jobs that measure a user's model",
+    Undone.AT_ONCE,
+)
+CONSTRUCTORS = TorchPatch(
+    ("torch:tensor", "torch:as_tensor", "torch:asarray"),
+    "`torch.tensor(p.grad)` would silently copy the memory of one rank. TorchScript is told of the replacements.",
+    _WITH_GRADIENT_PARTS,
+    Undone.WITH_PARTS,
+)
+CLIPPING_TYPES = TorchPatch(
+    (internals.NAMES["types_of_clipping"].path,),
+    "`clip_grad_norm_` would communicate once for each gradient.",
+    _WITH_GRADIENT_PARTS,
+    Undone.WITH_PARTS,
+)
+OPTIMIZER_TYPES = TorchPatch(
+    (internals.NAMES["types_of_optimizers"].path,),
+    "Optimizers would update parts of weights one by one on a GPU.",
+    f"{_WITH_WEIGHT_PARTS}, or 16-bit weights",
+    Undone.WITH_PARTS,
+)
+ASSIGNMENTS = TorchPatch(
+    (internals.NAMES["shallow_copy_check"].path,),
+    "`other.data = p.data` would silently take the part of one rank.",
+    _WITH_WEIGHT_PARTS,
+    Undone.WITH_PARTS,
+)
+FUNC_ARGUMENTS = TorchPatch(
+    (internals.NAMES["wrap_tensor_for_grad"].path,),
+    "`torch.func.grad` would differentiate the part of one rank.",
+    "models with split layers",
+    Undone.WITH_PARTS,
+)
+SCALER = TorchPatch(
+    (internals.NAMES["check_scale"].path,),
+    "A GradScaler would refuse to step on the stages that compute no loss.",
+    "loops and tasks with stages",
+    Undone.AT_CLOSE,
+)
+GATHER_OPERATOR = TorchPatch(
+    ("torch:ops.hpctrain.gather",),
+    "Compiled graphs gather weights with this new operator, and torch's caches keep such graphs.",
+    "models with sharded parameters",
+    Undone.NEVER,
+)
+RECOMPUTE_TAG = TorchPatch(
+    ("torch.fx.traceback:current_meta",),
+    "A compiled backward pass must gather weights again, instead of keeping them.",
+    "compiled models with sharded parameters",
+    Undone.AT_ONCE,
+)
+WORKER_INFO = TorchPatch(
+    ("torch.utils.data._utils.worker:_worker_info",),
+    "`get_worker_info()` must show the user's dataset, not the loader's wrapper of it.",
+    "worker processes of `Run.loader`",
+    Undone.NEVER,
+)
+UNCOMPILED_METHODS = _of_jobs(
+    tuple(
+        f"torch.optim:Optimizer.{name}" for name in ("add_param_group", "zero_grad", "state_dict", "load_state_dict")
+    ),
+    "Their first call would import the compiler, which takes about as long as importing torch.",
+)
+UNCOMPILED_STEPS = _of_jobs(
+    tuple(f"torch.optim:{name}.step" for name in ("SGD", "Adagrad", "RMSprop", "Adam")),  # AdamW has the step of Adam
+    "The first step would import the compiler.",
+)
+BACKEND = _of_backend(
+    ("torch.distributed:Backend.register_backend", internals.NAMES["rendezvous_handlers"].path),
+    'Adds the backend "hpctrain", and lets its ranks meet through `env://`.',
+)
+MPI_BACKEND = _of_backend(
+    (f"{_C10D}:_MPI_AVAILABLE", f"{_C10D}:ProcessGroupMPI", f"{_C10D}:Store"),
+    'Provides the backend "mpi" if torch was built without it.',
+)
+FUTURES = _of_backend(
+    ("torch:Future.then", "torch:Future.add_done_callback", internals.NAMES["collect_all"].path),
+    "Collectives in callbacks of futures need names that are the same on all ranks.",
+)
+JOIN = _of_backend(
+    ("torch.distributed.algorithms.join:Join.notify_join_context",),
+    "DistributedDataParallel uses the result later, but does not keep its Python object.",
+)
+FLIGHT_RECORDER = _of_backend(
+    (internals.NAMES["attach_flight_recorder"].path,), "torch's flight recorder needs a backend written in C++."
+)
+
+_applied: dict[TorchPatch, list[Callable[[], object]]] = {}  # with the calls that undo each
+_kinds_of_parts: set[type] = set()
+
+
+def applied() -> list[TorchPatch]:
+    """The patches that this process has now. BACKEND, WORKER_INFO and those that end at once are not recorded."""
+    return [*_applied]
+
+
+def on_undo(patch: TorchPatch, call: Callable[[], object]) -> None:
+    """Record that a patch is applied, and that this call is part of undoing it."""
+    _applied.setdefault(patch, []).append(call)
+
+
+def keep_for(kind: type) -> None:
+    """Keep the patches for parts of tensors as long as an instance of this class exists."""
+    _kinds_of_parts.add(kind)
+
+
+def undo() -> None:
+    """Undo all patches that nothing needs any more. Call it only when no model is distributed."""
+    ended = {Undone.AT_CLOSE}
+    if any(patch.undone is Undone.WITH_PARTS for patch in _applied) and not _are_parts_alive():
+        ended.add(Undone.WITH_PARTS)
+    for patch in applied():
+        if patch.undone in ended:
+            for call in _applied.pop(patch):
+                call()
+
+
+def _are_parts_alive() -> bool:
+    """One search at the end is cheaper than a record of the parts, which each step creates anew."""
+    kinds = tuple(_kinds_of_parts)
+    return any(issubclass(kind, kinds) for kind in set(map(type, gc.get_objects())))
+
+
+def replace(patch: TorchPatch, *wrappers: Callable[[Any], Any]) -> None:
+    """Replace each target by what its wrapper returns for it, unless the patch is applied already."""
+    if patch in _applied:
+        return
+    for target, wrap in zip(patch.targets, wrappers, strict=True):
+        owner, name = internals.owner_of(target)
+        original = getattr(owner, name, None)
+        replacement = wrap(original)
+        setattr(owner, name, replacement)
+        on_undo(patch, partial(_restore, owner, name, original, replacement))
+
+
+def _restore(owner: Any, name: str, original: Any, replacement: Any) -> None:
+    """A later patch of another library stays. It may go on calling our replacement, which calls the original."""
+    if getattr(owner, name) is replacement:
+        setattr(owner, name, original)
+
+
+def script_like(replacement: Any, original: Any) -> None:
+    """Part of CONSTRUCTORS: TorchScript treats both alike. The entry stays, and concerns only the replacement."""
+    if operator := internals.find_builtin(original):
+        internals.register_builtin(replacement, operator)
+
+
+def add_type(patch: TorchPatch, types: list[type], kind: type) -> None:
+    """Add a class to one of torch's lists of the classes that its foreach functions take."""
+
+    def remove() -> None:
+        if kind in types:
+            types.remove(kind)
+
+    if kind not in types:
+        types.append(kind)
+        on_undo(patch, remove)
+
+
+def hook_optimizers(hook: Callable[..., None]) -> None:
+    """Apply OPTIMIZER_HOOK."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    if OPTIMIZER_HOOK not in _applied:
+        on_undo(OPTIMIZER_HOOK, register_optimizer_step_pre_hook(hook).remove)
+
+
+def hooking_parameters(hook: Callable[..., Any]) -> Any:
+    """A context with PARAMETER_HOOK."""
+    from torch.nn.modules.module import register_module_parameter_registration_hook
+
+    return register_module_parameter_registration_hook(hook)
+
+
+@contextmanager
+def tagging_nodes(**tags: Any) -> Iterator[None]:
+    """A context with RECOMPUTE_TAG: the nodes that the compiler traces get these tags."""
+    from torch.fx import traceback
+
+    before = traceback.current_meta
+    traceback.current_meta = {**before, **tags}
+    try:
+        yield
+    finally:
+        traceback.current_meta = before
+
+
+def check_assignments(check: Callable[..., Any]) -> None:
+    """Apply ASSIGNMENTS."""
+    if ASSIGNMENTS not in _applied:
+        library = _library(ASSIGNMENTS, "aten", "IMPL")
+        for key in ("AutogradCPU", "AutogradCUDA", "AutogradMeta"):
+            library.impl(internals.shallow_copy_check, check, key)
+
+
+def define_gather(gather: Callable[..., Any], fake: Callable[..., Any]) -> None:
+    """Apply GATHER_OPERATOR. The compiler traces `fake`."""
+    import torch
+
+    if GATHER_OPERATOR not in _applied:
+        library = _library(GATHER_OPERATOR, "hpctrain", "FRAGMENT")
+        library.define(
+            "gather(Tensor key, int numel, ScalarType dtype, Device device) -> Tensor",
+            tags=(torch.Tag.cudagraph_unsafe,),  # a replay would not gather
+        )
+        library.impl("gather", gather, "CompositeExplicitAutograd")
+        torch.library.register_fake("hpctrain::gather", fake, lib=library)
+
+
+def _library(patch: TorchPatch, namespace: str, kind: str) -> Any:
+    """torch removes the operators of a library when its last reference is dropped."""
+    import torch
+
+    held = [torch.library.Library(namespace, kind)]  # type: ignore[no-untyped-call]
+    on_undo(patch, held.clear)
+    return held[0]
+
+
+def set_worker_info(info: Any) -> None:
+    """Apply WORKER_INFO. Raises EnvironmentProblem if torch keeps it elsewhere."""
+    internals.loader_worker._worker_info = info
+
+
+def register_backend(create: Callable[..., Any], wrap_rendezvous: Callable[[Any], Any]) -> None:
+    """Apply BACKEND."""
+    from torch.distributed import Backend
+
+    Backend.register_backend("hpctrain", create, extended_api=True, devices=["cpu", "cuda"])
+    internals.rendezvous_handlers["env"] = wrap_rendezvous(internals.rendezvous_handlers["env"])
