@@ -186,7 +186,8 @@ NAMES = {
     "default_cache_dir": PrivateName("torch._inductor.runtime.cache_dir_utils:default_cache_dir", (COMPILE,)),
     "lookup_backend": PrivateName("torch._dynamo:lookup_backend", (COMPILE,)),
     "functorch_config": _attribute(
-        "torch._functorch.config:force_non_lazy_backward_lowering", effect="each rank compiles the backward pass itself"
+        "torch._functorch.config:force_non_lazy_backward_lowering",
+        effect="each rank compiles the backward pass itself (as with torch 2.8)",
     ),
     "device_constructors": _of_constructors("torch.utils._device:_device_constructors"),
     "compiler_rules": _of_constructors("torch._dynamo.trace_rules:get_torch_obj_rule_map"),

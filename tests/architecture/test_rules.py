@@ -51,7 +51,7 @@ def test_the_rules_see_the_package(codebase: Codebase) -> None:
 
 ADAPTER = "parallel.adapters.torch_trainable"
 PRIVATE_NAMES = [
-    "import torch\ntorch._C._current_graph_task_id()",
+    "import torch\ntorch._C.DisableTorchFunction()",
     "import torch._dynamo",
     "from torch.nn.modules.batchnorm import _NormBase",
     "from torch.utils._pytree import tree_leaves",

@@ -32,8 +32,6 @@ def compile_in_place(modules: Sequence[torch.nn.Module]) -> None:
             "in the environment variable CXX, or omit the setting"
         )
     internals.require(internals.COMPILE)
-    if not internals.has("functorch_config"):
-        internals.note_missing("functorch_config")
     cache = Path(internals.default_cache_dir())  # it has compiled headers even with TORCHINDUCTOR_CACHE_DIR
     make_cache_private(cache)
     backend = partial(_compile_once, cache)

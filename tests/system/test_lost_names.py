@@ -1,0 +1,44 @@
+"""Plain replicas on a torch without some private names, and torch after `hpctrain.close`: in fresh processes."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpctrain.torch_support.internals import NAMES, TRAINING
+
+pytestmark = pytest.mark.slow
+
+PROGRAMS = Path(__file__).parents[1] / "support" / "programs"
+# torch's own backward pass or DistributedDataParallel needs the others.
+EXPENDABLE = [name for name, entry in NAMES.items() if TRAINING not in entry.needed_by]
+BOUND_AT_IMPORT = ["FrameExecStrategy", "DisableTorchFunctionSubclass", "EnableTorchFunction", "TorchDispatchMode"]
+
+
+def trained(launch, folder, *lost, **how):
+    done = launch(sys.executable, str(PROGRAMS / "lost_names.py"), str(folder), *lost, timeout=300, **how)
+    results = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+    assert [result["lost"] for result in results] == [*lost], done.stderr[-3000:]
+    return results
+
+
+def test_names_that_are_bound_at_import_may_be_lost(launch, tmp_path):
+    usual, *others = trained(launch, tmp_path, "nothing", *BOUND_AT_IMPORT)
+    assert usual["notes"] == []
+    for result in others:
+        assert (result["weights"], len(result["notes"])) == (usual["weights"], 1), result
+
+
+def test_two_replicas_need_no_other_axis_and_no_expendable_name(launch, tmp_path):
+    (usual,) = trained(launch, tmp_path / "usual", "nothing", ranks=2)
+    (without,) = trained(launch, tmp_path / "without", "+".join(EXPENDABLE), ranks=2)
+    assert without["weights"] == usual["weights"]
+    assert len(without["notes"]) == len(set(without["notes"])) > 0
+    of_draws = ["hpctrain.parallel.pipeline", "hpctrain.parallel.pipeline.torch_keyed_draws"]  # their base classes
+    assert usual["modules"] == {"script and job": [], "task": of_draws}
+
+
+def test_closing_the_last_model_restores_torch(launch):
+    done = launch(sys.executable, str(PROGRAMS / "undone_patches.py"), ranks=2, timeout=200)
+    assert done.returncode == 0, done.stderr
