@@ -81,7 +81,12 @@ NAMES = {
     # Autograd
     "queue_callback": PrivateName("torch.autograd:Variable._execution_engine.queue_callback", (TRAINING,)),
     "graph_task_id": PrivateName("torch._C:_current_graph_task_id", _DIVIDED, substitutes.graph_task_id),
-    "is_checkpoint_valid": PrivateName("torch.autograd:_is_checkpoint_valid", (PIPELINE, DOMAIN)),
+    "is_checkpoint_valid": PrivateName(
+        "torch.autograd:_is_checkpoint_valid",
+        (PIPELINE, DOMAIN),
+        lambda: False,
+        "autograd adds the gradients of micro-batches, which may round differently",
+    ),
     "is_fwd_grad_enabled": PrivateName("torch._C:_is_fwd_grad_enabled", (PIPELINE,)),
     "forward_ad": _attribute(
         "torch.autograd.forward_ad:_current_level",
@@ -107,8 +112,8 @@ NAMES = {
     "vmap_decrement_nesting": PrivateName("torch._C:_vmapmode_decrement_nesting", _SPLIT),
     "add_batch_dim": PrivateName("torch:_add_batch_dim", _SPLIT),
     "remove_batch_dim": PrivateName("torch:_remove_batch_dim", _SPLIT),
-    "is_wrapped": PrivateName("torch._C._functorch:is_functorch_wrapped_tensor", (DOMAIN, TENSOR, PIPELINE)),
-    "get_unwrapped": PrivateName("torch._C._functorch:get_unwrapped", (DOMAIN, TENSOR, PIPELINE)),
+    "is_wrapped": PrivateName("torch._C._functorch:is_functorch_wrapped_tensor", (DOMAIN,)),
+    "get_unwrapped": PrivateName("torch._C._functorch:get_unwrapped", (DOMAIN,)),
     "is_batchedtensor": PrivateName("torch._C._functorch:is_batchedtensor", (DOMAIN,)),
     "maybe_get_bdim": PrivateName("torch._C._functorch:maybe_get_bdim", (DOMAIN,)),
     "wrap_tensor_for_grad": PrivateName("torch._functorch.eager_transforms:_wrap_tensor_for_grad", (TENSOR,)),
@@ -295,7 +300,16 @@ def note_missing(name: str) -> None:
 
 def take_notes() -> list[str]:
     """The notes on missing names that the user has not got yet."""
-    for name in ("graph_task_id", "checkpoint_code", "foreach_copy", "foreach_norm", "profiler_enabled"):
+    for name in (
+        "graph_task_id",
+        "checkpoint_code",
+        "foreach_copy",
+        "foreach_norm",
+        "profiler_enabled",
+        "is_checkpoint_valid",
+        "is_legacy_batchedtensor",
+        "forward_ad",
+    ):
         if not has(name):  # these are first used in a step, which prints no notes
             note_missing(name)
     notes = _notes.copy()

@@ -19,7 +19,6 @@ from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_parameters import take_over_changes
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel
-from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain, unmarked
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
@@ -63,7 +62,7 @@ class MasterWeights:
                 continue
             if (master := self._master_of(tensor)) is not None:
                 state[prefix + name] = Master.of(master, partial(_round, master, tensor))
-            elif not isinstance(shown, TensorPart) or isinstance(shown, SplitTensor):
+            elif not isinstance(shown, TensorPart) or _is_split(shown):
                 warnings.warn(_ROUNDED, stacklevel=1)
 
     def _master_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
@@ -73,8 +72,11 @@ class MasterWeights:
             return self._gathered[tensor]
         with plain():
             master = self._state.master(tensor)
-        if master is not None and isinstance(tensor, SplitTensor):
-            return SplitTensor.alias(master, tensor._cut, tensor._label)
+        if master is not None and isinstance(tensor, TensorPart):
+            from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+
+            if isinstance(tensor, SplitTensor):
+                return SplitTensor.alias(master, tensor._cut, tensor._label)
         return master
 
     @torch.no_grad()
@@ -85,7 +87,7 @@ class MasterWeights:
             if tensor not in self._rounded or not torch.is_tensor(value) or value.itemsize < 4:
                 continue
             value = value._master if isinstance(value, Master) else value
-            if isinstance(value, TensorPart) and not isinstance(value, SplitTensor):
+            if isinstance(value, TensorPart) and not _is_split(value):
                 continue
             value = unmarked(value)
             if self._gathered and value.shape == self._gathered[tensor].shape:
@@ -141,6 +143,12 @@ class Master(TensorPart):
 @torch.no_grad()
 def _round(master: torch.Tensor, tensor: torch.Tensor) -> None:
     tensor.copy_(master)
+
+
+def _is_split(part: TensorPart) -> bool:
+    from hpctrain.parallel.tensor.torch_split_tensor import SplitTensor
+
+    return isinstance(part, SplitTensor)
 
 
 def _tensors_of(layer: torch.nn.Module) -> dict[str, torch.Tensor]:

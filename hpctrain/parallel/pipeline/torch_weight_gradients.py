@@ -23,7 +23,6 @@ import torch
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
-from hpctrain.parallel.domain.torch_slabs import rows_of
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
 from hpctrain.torch_support.torch_part import TensorPart, plain, unmarked
@@ -100,7 +99,8 @@ class WeightGradients:
         weight, bias = layer.weight, getattr(layer, "bias", None)
         are_leaves = weight.is_leaf and (bias is None or bias.is_leaf)
         is_plain = are_leaves and not torch.is_autocast_enabled(input.device.type)
-        if torch.is_grad_enabled() and is_plain and not rows_of(input):  # the formulas know no neighbouring rows
+        rows = getattr(input, "_rows", None)  # see `torch_slabs`; the formulas know no neighbouring rows
+        if torch.is_grad_enabled() and is_plain and not rows:
             return _Call.apply(self, layer, input, weight, bias)  # type: ignore[no-any-return,no-untyped-call]
         return type(layer).forward(layer, input)  # type: ignore[no-any-return]
 

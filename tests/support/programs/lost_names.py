@@ -79,7 +79,7 @@ def job(folder):
     from hpctrain.train.__main__ import main
 
     built_in = str(Path(__file__).parents[3] / "jobs" / "digits_cnn.toml")
-    assert not main([built_in, "model.engine=torch", f"run.dir={folder}", *SHORT])
+    assert not main([built_in, "model.engine=torch", "training.accumulate=2", f"run.dir={folder}", *SHORT])
     return json.loads((folder / "summary.json").read_text())["weights_sha256"]
 
 

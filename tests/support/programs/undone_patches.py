@@ -19,7 +19,7 @@ def state_of_torch():
 def trained(**settings):
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
     model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters()), **settings)
-    hpctrain.forward_backward(model, torch.ones(4, 2), torch.ones(4, 2), torch.nn.functional.mse_loss)
+    hpctrain.forward_backward(model, torch.nn.functional.mse_loss, torch.ones(4, 2), torch.ones(4, 2))
     optimizer.step()
     return model
 
@@ -39,7 +39,7 @@ for settings in ({"shard": "parameters"}, split, {"pipeline": 2}):  # the patche
     plain, divided = trained(), trained(**settings)
     hpctrain.close(plain)
     assert torch.tensor is not before[0]
-    with pytest.raises(ModelError, match="other.data = "):
+    with pytest.raises(ModelError, match=r"other\.data = "):
         torch.ones(2, 2).data = divided[1 - hpctrain.init().rank].weight
     hpctrain.close(divided)
     assert state_of_torch() == before, patches.applied()
