@@ -45,14 +45,14 @@ if TYPE_CHECKING:
     from hpctrain.parallel.forward_backward.torch_predict import predict as predict
     from hpctrain.parallel.loop_state.state_dict import load_state_dict as load_state_dict
     from hpctrain.parallel.loop_state.state_dict import state_dict as state_dict
+    from hpctrain.parallel.placements import classes as classes
+    from hpctrain.parallel.placements import column as column
+    from hpctrain.parallel.placements import divided as divided
+    from hpctrain.parallel.placements import replicated as replicated
+    from hpctrain.parallel.placements import row as row
+    from hpctrain.parallel.placements import split as split
     from hpctrain.parallel.plan import Plan as Plan
     from hpctrain.parallel.tensor.check_placements import check_placements as check_placements
-    from hpctrain.parallel.tensor.placements import classes as classes
-    from hpctrain.parallel.tensor.placements import column as column
-    from hpctrain.parallel.tensor.placements import divided as divided
-    from hpctrain.parallel.tensor.placements import replicated as replicated
-    from hpctrain.parallel.tensor.placements import row as row
-    from hpctrain.parallel.tensor.placements import split as split
     from hpctrain.parallel.tensor.torch_split_classes import cross_entropy as cross_entropy
     from hpctrain.parallel.uneven import uneven as uneven
     from hpctrain.run.loading.stream_reader_id import stream_part as stream_part
@@ -86,12 +86,12 @@ _HOMES = {
     "Job": "hpctrain.job.settings",
     "open_encrypted": "hpctrain.launch.user_key",
     "init": "hpctrain.launch.world",
-    "classes": "hpctrain.parallel.tensor.placements",
-    "column": "hpctrain.parallel.tensor.placements",
-    "divided": "hpctrain.parallel.tensor.placements",
-    "replicated": "hpctrain.parallel.tensor.placements",
-    "row": "hpctrain.parallel.tensor.placements",
-    "split": "hpctrain.parallel.tensor.placements",
+    "classes": "hpctrain.parallel.placements",
+    "column": "hpctrain.parallel.placements",
+    "divided": "hpctrain.parallel.placements",
+    "replicated": "hpctrain.parallel.placements",
+    "row": "hpctrain.parallel.placements",
+    "split": "hpctrain.parallel.placements",
     "cross_entropy": "hpctrain.parallel.tensor.torch_split_classes",
     "deferred_init": "hpctrain.torch_support.tracing.torch_deferred_init",
     "close": "hpctrain.parallel.distribute",

@@ -96,4 +96,4 @@ def _apply_to_batched_gradients(operator: Operator, x: torch.Tensor) -> torch.Te
     level = internals.vmap_increment_nesting() - 1
     internals.vmap_decrement_nesting()
     stack = internals.remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
-    return internals.add_batch_dim(_apply_to_each(operator, stack), 0, level)
+    return internals.add_batch_dim(_apply_to_each(operator, stack), 0, level)  # type: ignore[no-any-return]

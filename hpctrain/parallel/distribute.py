@@ -28,7 +28,7 @@ from hpctrain.parallel.local_parts import (
 from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights, why_not_sharded
 from hpctrain.parallel.nn_user_model import NnLoopModel
 from hpctrain.parallel.parallelize import parallelize
-from hpctrain.parallel.pipeline.copies import copies_in_stages, whole_copies
+from hpctrain.parallel.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import (
     check_new,
@@ -39,8 +39,8 @@ from hpctrain.parallel.registry import (
     synchronizer_of,
     unregister,
 )
+from hpctrain.parallel.stage_copies import copies_in_stages, whole_copies
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.tensor.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 

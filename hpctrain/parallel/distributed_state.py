@@ -11,8 +11,8 @@ from hpctrain.errors import CommunicationError
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.parallel.open_contexts import OpenContexts
 from hpctrain.parallel.partial_state import PartsByName, in_whole_arrays, is_of, num_elsewhere, of_rank, with_tied
-from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.state import Segment, StateSource, WholeState, sha256
+from hpctrain.parallel.tied_weights import TiedWeights
 
 if TYPE_CHECKING:
     from hpctrain.parallel.adapters.torch_state import TorchState

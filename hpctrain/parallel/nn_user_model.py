@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.layout.parts import Parts
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage
-from hpctrain.parallel.tensor.nn_placed import PlacedLayers
-from hpctrain.parallel.tensor.placements import LayerPlacement
+from hpctrain.parallel.placements import LayerPlacement
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.tensor.nn_placed import PlacedLayers
 
 
 class NnLoopModel:
@@ -33,6 +35,8 @@ class NnLoopModel:
     def split_layers(self, axes: ModelAxes) -> None:
         """As the placements say, with the weights of rank 0."""
         if self._placements and axes.world:
+            from hpctrain.parallel.tensor.nn_placed import PlacedLayers
+
             group = axes.groups["tensor"]
             self._layers = axes.ranks.each(lambda: PlacedLayers(self._model, self._placements, axes.tensor, group))
             for _, parameter in self._model.named_parameters():

@@ -38,7 +38,7 @@ from hpctrain.parallel.data.weight_partition import NodeSlices, WeightPartition
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.model_channels import ModelChannel
-from hpctrain.parallel.pipeline.messages import StageMessages
+from hpctrain.parallel.passes.messages import StageMessages
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.state import StateArrays
 

@@ -16,7 +16,7 @@ import numpy as np
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.data.batch import Batch
 from hpctrain.layout.schedules.instructions import Instruction
-from hpctrain.parallel.pipeline.executor import Chunks, Executor
+from hpctrain.parallel.passes.executor import Chunks, Executor
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.synchronizer import Synchronizer
 

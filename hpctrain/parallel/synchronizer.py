@@ -41,10 +41,10 @@ from hpctrain.parallel.gradient_norm import (
 )
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.partial_state import by_every_name
-from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.plan import Plan
+from hpctrain.parallel.shared_gradients import TensorGradients
 from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
-from hpctrain.parallel.tensor.gradients import TensorGradients
+from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import (
     BackwardHooks,
     FrozenParameters,
@@ -59,7 +59,8 @@ from hpctrain.parallel.trainable import (
 
 if TYPE_CHECKING:
     from hpctrain.job.settings import Parallel
-    from hpctrain.parallel.pipeline.torch_passes import TorchChunks
+    from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.parallel.passes.torch_passes import TorchChunks
     from hpctrain.parallel.pipeline.torch_stage import LoopStage
     from hpctrain.privacy.torch_dp_sgd import DpSgd
 
@@ -208,6 +209,15 @@ class Synchronizer:
     def counted_elsewhere(self) -> set[str]:
         """The same, and those that an earlier rank of the tensor axis has too."""
         return self._tied.counted_elsewhere | self._tensor.counted_elsewhere
+
+    @property
+    def split_samples(self) -> SplitSamples | None:
+        """The `layers`, if ranks divide the samples of a torch module."""
+        if self.layers is None:
+            return None
+        from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+
+        return self.layers if isinstance(self.layers, SplitSamples) else None
 
     def serve_loop(self, model: Any) -> None:
         """A user's loop trains `model`, of which this rank may have a stage, and may use its gradients. All ranks."""

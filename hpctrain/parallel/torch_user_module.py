@@ -10,7 +10,7 @@ from copy import copy as shallow_copy
 from dataclasses import replace
 from functools import cached_property
 from math import prod
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 
@@ -27,19 +27,8 @@ from hpctrain.nn.without_communication import Note, without_communication
 from hpctrain.parallel.adapters.torch_checks import check_trained
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Stage, check_weights
-from hpctrain.parallel.domain.torch_split_check import checked_split
-from hpctrain.parallel.domain.torch_split_samples import SplitSamples
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
-from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
-from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
-from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
-from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
-from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+from hpctrain.parallel.placements import LayerPlacement, own_placements
 from hpctrain.parallel.plan import schedule_of
-from hpctrain.parallel.tensor.placements import LayerPlacement, own_placements
-from hpctrain.parallel.tensor.torch_placed import PlacedLayers, copy_structure
-from hpctrain.parallel.tensor.torch_placed_names import without_tied
-from hpctrain.parallel.tensor.torch_placement_check import check
 from hpctrain.parallel.trainable import SplitLayers
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     materialize,
@@ -50,6 +39,12 @@ from hpctrain.torch_support.tracing.torch_deferred_init import (
 )
 from hpctrain.torch_support.tracing.torch_initial_state import allocate_initial_state, repeat_initial_state
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+    from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+    from hpctrain.parallel.pipeline.torch_stage import LoopStage
+    from hpctrain.parallel.tensor.torch_placed import PlacedLayers
 
 
 def required_placements(module: torch.nn.Module, degree: int) -> Mapping[str, LayerPlacement]:
@@ -104,9 +99,13 @@ class LoopModule:
         module, placements = self._module, self._placements
         if not placements and axes.tensor.size == 1:
             return
+        from hpctrain.parallel.tensor.torch_placed import PlacedLayers
+
         if placements is None:
             placements = required_placements(module, axes.tensor.size)
             if axes.num_stages > 1:
+                from hpctrain.parallel.tensor.torch_placed_names import without_tied
+
                 placements = without_tied(module, placements)
         with standing_in(module):
             group = self._guarding(axes).get("tensor")
@@ -129,11 +128,15 @@ class LoopModule:
         if self._layers:
             self._layers.expect(axes.ranks.collect(self._check_placements)[0])
         if axes.domain.size > 1:
+            from hpctrain.parallel.domain.torch_split_check import checked_split
+
             groups = [*self._guarding(axes).values()]
             self._samples = checked_split(module, self._inputs, axes.domain, axes.ranks, self._layers, groups)
 
     def _check_placements(self) -> Any:
         """On rank 0, while the others sleep: they may share cores. Returns `PlacementFindings` there."""
+        from hpctrain.parallel.tensor.torch_placement_check import check
+
         world = self._axes.world
         try:
             if world and world.rank:
@@ -152,10 +155,18 @@ class LoopModule:
     @cached_property
     def _blocks(self) -> ModuleBlocks:
         """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
+        from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
+
         module = self._module
         convert_dropout(module, self._seed)
         if lists_blocks(module):
+            from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
+
             return ModuleBlocks(module)
+        from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+        from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
+        from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+
         if not len(self._inputs):
             raise ModelError(
                 f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
@@ -206,8 +217,13 @@ class LoopModule:
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
+        from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
+
         given = [*tensors_in(self._inputs)]
         if lists_blocks(self._module) and len(given) == 1:
+            from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
+            from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+
             with standing_in(self._module), trial_passes():
                 in_trial(lambda: self._blocks.check(given[0], same_bits=same_bits))
 
@@ -221,6 +237,9 @@ class LoopModule:
 
     def _split_copy(self, note: Note) -> Self:
         """With a module of its own, whose layers or samples are split without communication."""
+        from hpctrain.parallel.domain.torch_split_samples import SplitSamples
+        from hpctrain.parallel.tensor.torch_placed import copy_structure
+
         copy, axes = shallow_copy(self), self._axes
         vars(copy).pop("_blocks", None)
         copy._module = copy_structure(self._module)
@@ -271,6 +290,8 @@ class LoopModule:
         with standing_in(self._module):
             if chunks is None:
                 return self._split(self._cut(None), None, self._optimizers)
+            from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
+
             stage = self._axes.ranks.each(lambda: self._checked_stage(chunks))
             keep_own(self._optimizers, stage.model)
             split = self._split(stage, chunks, self._optimizers)
@@ -282,9 +303,14 @@ class LoopModule:
 
     def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
         """Raises ModelError before any rank changes its optimizers."""
+        from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+        from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+
         stage = self._cut(chunks)
         check_weights(stage, self.names, chunks)
         if isinstance(self._blocks, ForwardBlocks):
+            from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+
             with trial_passes():
                 self._blocks.try_out(stage.chunks, chunks)
         elif next(tensors_in(self._inputs), None) is None:

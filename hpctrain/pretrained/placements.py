@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.tensor.placements import column, divided, row
+from hpctrain.parallel.placements import column, divided, row
 
 _WITHOUT_PLAN = (
     {"*.attn": divided("split_size"), "*.c_attn": column(3), "*.c_fc": column(), "*.c_proj": row()},  # GPT-2

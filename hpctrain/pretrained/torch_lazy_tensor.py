@@ -30,7 +30,7 @@ class LazyTensor(torch.Tensor):
     _compute: Callable[[Recent], torch.Tensor]
 
     # As for a Parameter, torch skips this method and goes on to `__torch_dispatch__`.
-    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]
+    __torch_function__ = torch.nn.Parameter.__torch_function__
 
     @classmethod
     def of(cls, shape: Sequence[int], dtype: torch.dtype, read: Callable[[], torch.Tensor]) -> LazyTensor:

@@ -19,7 +19,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 def is_transformed() -> bool:
     """Whether a transform of `torch.func`, or forward-mode differentiation, is running."""
-    return internals.are_transforms_active() or internals.forward_ad._current_level >= 0
+    return internals.are_transforms_active() or internals.forward_ad._current_level >= 0  # type: ignore[no-any-return]
 
 
 def is_ordinary_backward(gradient: torch.Tensor) -> bool:

@@ -37,6 +37,7 @@ def _asking(name: str, original: Callable[..., torch.Tensor]) -> Callable[..., t
         return original(*args, **kwargs)
 
     constructor.__qualname__ = name  # for pickle
-    internals.skip_code(constructor.__code__)  # compiled code calls `as_tensor` for its NumPy inputs
+    # Compiled code calls `as_tensor` for its NumPy inputs.
+    internals.skip_code(constructor.__code__)  # type: ignore[attr-defined]
     patches.script_like(constructor, original)
     return constructor

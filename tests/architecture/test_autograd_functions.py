@@ -23,8 +23,8 @@ from hpctrain.nn.torch_matmul import _Linear
 from hpctrain.nn.torch_operator import _Transformable, apply_operator
 from hpctrain.nn.torch_transformer import GELU
 from hpctrain.parallel.domain.torch_layers import normalise, row_convolution
-from hpctrain.parallel.pipeline.torch_passes import _Take
-from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
+from hpctrain.parallel.passes.torch_passes import _Take
+from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.tensor.torch_split_linear import split_linear
 

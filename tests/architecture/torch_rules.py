@@ -21,9 +21,7 @@ def private_names_of_torch_are_in_one_table(codebase: Codebase) -> Iterator[str]
     """In a file that works with torch, an attribute with an underscore is ours, or `internals` lists it."""
     listed = {name for names in internals.NOT_RISKY.values() for name in names}
     listed |= {re.split("[.:]", entry.path)[-1] for entry in internals.NAMES.values() if entry.in_place}
-    known = (
-        listed | OF_PYTHON | OF_TRANSFORMERS | {name for module in _with_torch(codebase) for name in _defined(module)}
-    )
+    known = listed | OF_PYTHON | OF_TRANSFORMERS | {name for module in codebase.modules for name in _defined(module)}
     advice = "belongs in the table of torch_support/internals.py"
     for module in _with_torch(codebase):
         if module.name in DOOR:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch.distributed import HashStore, ProcessGroup, ReduceOp, Work
+from torch.distributed import HashStore, ProcessGroup, ReduceOp, Work  # type: ignore[attr-defined]
 
 from hpctrain.arrays.library import dtype_name
 from hpctrain.collectives.device.backend import connect

@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Any
 
-from torch.distributed import GroupMember, Store
+from torch.distributed import GroupMember, Store  # type: ignore[attr-defined]
 
 from hpctrain.arrays.freed_memory import keep_freed_memory
 from hpctrain.collectives.device.torch_store import common_store

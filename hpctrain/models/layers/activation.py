@@ -16,7 +16,7 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.activation import GELU, ReLU
 from hpctrain.nn.module import Module
-from hpctrain.parallel.tensor.features import Features
+from hpctrain.parallel.features import Features
 
 
 class ElementWiseSpec(PositionWiseSpec):

@@ -22,8 +22,7 @@ from hpctrain.nn.attention import CausalAttention
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import SideBySide
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.domain.nn_attention import DomainAttention, OwnHeads
-from hpctrain.parallel.tensor.features import Features, after_attention, require_features
+from hpctrain.parallel.features import Features, after_attention, require_features
 
 
 @dataclass(frozen=True)
@@ -101,14 +100,18 @@ class CausalAttentionSpec(LayerSpec):
 
     def build_nn(self, builder: NnBuilder) -> Module:
         if self.positions:
+            from hpctrain.parallel.domain.nn_attention import DomainAttention, OwnHeads
+
             return DomainAttention(builder.xp, OwnHeads.of(builder.domain, self.positions, self.heads, self.kv_heads))
         return CausalAttention(builder.xp, self.heads, self.kv_heads)
 
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         from hpctrain.nn.torch_transformer import CausalAttention
-        from hpctrain.parallel.domain.torch_layers import DomainAttention
 
         if self.positions:
+            from hpctrain.parallel.domain.nn_attention import OwnHeads
+            from hpctrain.parallel.domain.torch_layers import DomainAttention
+
             return DomainAttention(OwnHeads.of(builder.domain, self.positions, self.heads, self.kv_heads))
         return CausalAttention(self.heads, self.kv_heads)
 

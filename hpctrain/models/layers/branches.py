@@ -25,7 +25,7 @@ from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.residual import Beside, Residual
 from hpctrain.nn.sequential import Sequential
-from hpctrain.parallel.tensor.features import Features, require_features, require_gathered
+from hpctrain.parallel.features import Features, require_features, require_gathered
 
 
 def parts_by_name(layers: Mapping[str, LayerSpec]) -> dict[str, Parts]:

@@ -15,7 +15,7 @@ from hpctrain.models.layers.spec import (
 from hpctrain.nn.dropout import Dropout, MaskingNoise, Noise
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import keep
-from hpctrain.parallel.tensor.features import Features
+from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)

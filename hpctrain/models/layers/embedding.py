@@ -18,8 +18,7 @@ from hpctrain.models.layers.spec import (
 from hpctrain.nn.embedding import Embedding, Positions, SplitEmbedding
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
-from hpctrain.parallel.tensor.features import Features, require_features
-from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+from hpctrain.parallel.features import Features, require_features
 
 
 @dataclass(frozen=True)
@@ -41,9 +40,9 @@ class EmbeddingSpec(PositionWiseSpec):
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         import torch
 
-        from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
-
         if self.own:
+            from hpctrain.parallel.tensor.torch_split_classes import SplitEmbedding
+
             return SplitEmbedding(builder.tensor, self.own, self.width, builder.dtype)
         return torch.nn.Embedding(self.num_tokens, self.width, dtype=builder.dtype)
 
@@ -76,6 +75,8 @@ class TiedLinearSpec(PositionWiseSpec):
         xp, embedding = builder.xp, builder.block(0)
         assert isinstance(embedding, Embedding)
         if self.own:
+            from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+
             parts = Part.whole(self.width), self.own
             return SplitLinear(xp, builder.tensor, *parts, gathers=False, dtype=builder.dtype, weight=embedding.weight)
         layer = Linear(xp, self.width, self.num_tokens, builder.dtype, bias=False)
@@ -84,11 +85,12 @@ class TiedLinearSpec(PositionWiseSpec):
 
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         from hpctrain.nn.torch_matmul import Linear
-        from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 
         layer = Linear(self.width, self.own.size if self.own else self.num_tokens, bias=False, device="meta")
         layer.weight = builder.block(0).get_parameter("weight")
         if self.own:
+            from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
+
             SplitLinear.take(layer, builder.tensor, Part.whole(self.width), self.own, gathers=False)
         return layer
 

@@ -18,9 +18,8 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.linear import Linear
 from hpctrain.nn.module import Module
-from hpctrain.parallel.tensor.features import Features
-from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
-from hpctrain.parallel.tensor.placements import parameter_parts
+from hpctrain.parallel.features import Features
+from hpctrain.parallel.placements import parameter_parts
 
 
 @dataclass(frozen=True)
@@ -41,14 +40,17 @@ class LinearSpec(PositionWiseSpec):
 
     def build_nn(self, builder: NnBuilder) -> Module:
         if self.own:
+            from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
+
             return SplitLinear(builder.xp, builder.tensor, *self.own, gathers=self.gathers, dtype=builder.dtype)
         return Linear(builder.xp, self.inputs, self.outputs, builder.dtype)
 
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         from hpctrain.nn.torch_matmul import Linear
-        from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
 
         if self.own:
+            from hpctrain.parallel.tensor.torch_split_linear import SplitLinear
+
             return SplitLinear(builder.tensor, *self.own, gathers=self.gathers, dtype=builder.dtype)
         return Linear(self.inputs, self.outputs, dtype=builder.dtype)
 

@@ -21,7 +21,7 @@ from hpctrain.nn.image_norm import ImageNorm, image_mean
 from hpctrain.nn.layer_norm import LayerNorm, SequenceNorm
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import Change, TensorAxis, keep
-from hpctrain.parallel.tensor.features import Features
+from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)
@@ -73,9 +73,9 @@ class ImageNormSpec(LayerSpec):
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         import torch
 
-        from hpctrain.parallel.domain.torch_layers import ImageNorm
-
         if self.own or self.has_some_rows:
+            from hpctrain.parallel.domain.torch_layers import ImageNorm
+
             return ImageNorm(self._num_own, self._mean(builder.tensor, builder.domain), builder.dtype)
         return torch.nn.GroupNorm(1, self.channels, dtype=builder.dtype)
 

@@ -15,7 +15,7 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.module import Module
 from hpctrain.nn.pool import MaxPool2d, Upsample2d
-from hpctrain.parallel.tensor.features import Features
+from hpctrain.parallel.features import Features
 
 
 class ResizeSpec(LayerSpec):

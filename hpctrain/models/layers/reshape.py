@@ -14,8 +14,7 @@ from hpctrain.models.layers.spec import (
 )
 from hpctrain.nn.module import Module
 from hpctrain.nn.reshape import Flatten, ImageToSequence, LastPosition, Reshape
-from hpctrain.parallel.domain.nn_layers import DomainFlatten
-from hpctrain.parallel.tensor.features import Features
+from hpctrain.parallel.features import Features
 
 
 @dataclass(frozen=True)
@@ -28,14 +27,20 @@ class FlattenSpec(LayerSpec):
     rows: tuple[range, ...] = ()
 
     def build_nn(self, builder: NnBuilder) -> Module:
-        return DomainFlatten(builder.domain, self.rows) if self.rows else Flatten()
+        if self.rows:
+            from hpctrain.parallel.domain.nn_layers import DomainFlatten
+
+            return DomainFlatten(builder.domain, self.rows)
+        return Flatten()
 
     def build_torch(self, builder: TorchBuilder) -> TorchModule:
         import torch
 
-        from hpctrain.parallel.domain.torch_layers import DomainFlatten
+        if self.rows:
+            from hpctrain.parallel.domain.torch_layers import DomainFlatten
 
-        return DomainFlatten(builder.domain, self.rows) if self.rows else torch.nn.Flatten()
+            return DomainFlatten(builder.domain, self.rows)
+        return torch.nn.Flatten()
 
     def size(self, shape: Shape, is_torch: bool) -> tuple[Shape, int]:
         return (prod(shape),), 0

@@ -14,7 +14,7 @@ from hpctrain.models.layers.builder import NnBuilder, TorchBuilder, TorchModule
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.module import Module
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.tensor.features import Features, require_features
+from hpctrain.parallel.features import Features, require_features
 
 Shape = tuple[int, ...]
 
@@ -128,7 +128,7 @@ class PositionSplit(RowSplit):
 
 @dataclass(frozen=True)
 class TensorSplit:
-    """What the rule of a layer for the tensor axis depends on; see `hpctrain.parallel.tensor.features`.
+    """What the rule of a layer for the tensor axis depends on; see `hpctrain.parallel.features`.
 
     Attributes:
         axis: the ranks.

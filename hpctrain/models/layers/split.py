@@ -23,7 +23,7 @@ from hpctrain.models.layers.spec import LayerSpec, PositionSplit, RowSplit, Shap
 from hpctrain.nn.domain_axis import DomainAxis
 from hpctrain.nn.experts import ExpertAxis
 from hpctrain.nn.tensor_axis import TensorAxis
-from hpctrain.parallel.tensor.features import Features, require_gathered
+from hpctrain.parallel.features import Features, require_gathered
 
 
 @dataclass(frozen=True)

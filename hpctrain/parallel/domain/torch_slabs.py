@@ -293,7 +293,7 @@ def _inside_transform(x: torch.Tensor, rows: Rows) -> torch.Tensor:
     inside = internals.get_unwrapped(x)
     if internals.is_batchedtensor(x) and internals.maybe_get_bdim(x) - inside.dim() >= rows.dim:
         raise ModelError("with domain=..., vmap must map over a dim before the rows, such as that of the samples")
-    return inside
+    return inside  # type: ignore[no-any-return]
 
 
 def with_borders(axis: DomainAxis, number: int, dim: int) -> Operator:

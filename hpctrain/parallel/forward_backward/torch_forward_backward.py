@@ -19,12 +19,11 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
-from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.forward_backward.torch_loss_weights import global_sums
 from hpctrain.parallel.forward_backward.torch_user_loss import LossFunction, UserLoss
+from hpctrain.parallel.passes.torch_passes import TorchChunks
 from hpctrain.parallel.pipeline.torch_keyed_draws import use_up_key
-from hpctrain.parallel.pipeline.torch_passes import TorchChunks
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.step import StepPasses
@@ -201,9 +200,9 @@ def _chunks_of(model: torch.nn.Module, synchronizer: Synchronizer) -> TorchChunk
     """The passes of a distributed model."""
     plan = synchronizer.plan
     is_divided = plan.world.size * plan.accumulation.num_micro_batches > 1
-    loss, layers, stage = Loss(UserLoss(is_divided=is_divided)), synchronizer.layers, synchronizer.stage
+    loss, layers, stage = Loss(UserLoss(is_divided=is_divided)), synchronizer.split_samples, synchronizer.stage
     model = stage.model if stage else model
-    if isinstance(layers, SplitSamples):
+    if layers is not None:
         return LoopChunks(model, layers.chunks, loss, layers.part, stage)
     return LoopChunks(model, {0: partial(call_with, model)} if stage is None else stage.chunks, loss, stage=stage)
 

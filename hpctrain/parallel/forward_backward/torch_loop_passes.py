@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from hpctrain.data.batch import Batch
+from hpctrain.parallel.passes.torch_passes import TorchChunks, TorchPass
 from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
-from hpctrain.parallel.pipeline.torch_passes import TorchChunks, TorchPass
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 

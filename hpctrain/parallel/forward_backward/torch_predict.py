@@ -15,7 +15,6 @@ from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_sync_batch_norm import without_samples
 from hpctrain.parallel.forward_backward.torch_forward_backward import run_passes
 from hpctrain.parallel.registry import synchronizer_of
-from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
 _Piece = tuple[list[int], Any]
@@ -65,6 +64,10 @@ def predict(model: torch.nn.Module, inputs: Any) -> Any:
 
 
 def _with_all_classes(output: torch.Tensor, group: Group) -> torch.Tensor:
+    if type(output) is torch.Tensor:
+        return output
+    from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+
     if not isinstance(output, SplitLogits):
         return output
     classes_first: torch.Tensor = group.all_gather(output.plain().movedim(-1, 0).contiguous())

@@ -16,7 +16,6 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
-from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import name_of
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor, tensors_in
@@ -258,6 +257,10 @@ def _position(operand: Any) -> int:
 
 def _without_gathering(constant: torch.Tensor) -> torch.Tensor:
     """Other values for sharded weights, which only all replicas together can read. A sum is one for any weights."""
+    if type(constant) in (torch.Tensor, torch.nn.Parameter):
+        return constant
+    from hpctrain.parallel.data.weight_sync.torch_sharded_tensor import ShardedTensor
+
     if not isinstance(constant, ShardedTensor):
         return constant
     return torch.linspace(0.1, 1, constant.numel(), dtype=constant.dtype, device=constant.device).view(constant.shape)

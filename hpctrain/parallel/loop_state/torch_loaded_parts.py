@@ -22,7 +22,6 @@ from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
 from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.memory import why_not_sharded
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
 from hpctrain.torch_support import internals
@@ -70,6 +69,8 @@ def check_model_parts(
 
     `held`: the shape of this rank's part of each divided tensor.
     """
+    from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+
     tensors = {prefix + name: tensor for name, tensor in persistent_tensors(model)}
     own = {name: tensor for name, tensor in tensors.items() if not isinstance(tensor, OfOtherStage)}
     parts = [

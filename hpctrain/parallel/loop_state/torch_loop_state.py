@@ -19,15 +19,14 @@ from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import count_samples
 from hpctrain.parallel.loop_state.torch_loaded_parts import check_model_parts
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
-from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
-from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
-from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
 from hpctrain.parallel.registry import unregister_cut
 from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
+    from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
+    from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
     from hpctrain.parallel.synchronizer import Synchronizer
 
 
@@ -59,6 +58,8 @@ class TorchLoopState:
         if self._has_parts or plan.precision.sixteen_bits:
             self._whole = WholeModel(model, synchronizer)
         if plan.precision.sixteen_bits:
+            from hpctrain.parallel.loop_state.torch_master_weights import MasterWeights
+
             self._masters = MasterWeights(model, self._whole, state)
         if is_divided:
             parts = {tensor: self._whole.parts_of(tensor) for tensor in self._whole.names}
@@ -68,6 +69,8 @@ class TorchLoopState:
         names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         for number, optimizer in enumerate(optimizers if self._has_parts else ()):
             if is_divided:
+                from hpctrain.parallel.loop_state.torch_loop_optimizer import LoopOptimizer
+
                 self._views.append(LoopOptimizer(optimizer, groups[number], names, synchronizer.parts, plan))
             before = partial(self._before_state_dict, number)
             self._hooks.append(optimizer.register_state_dict_pre_hook(before, prepend=True))
@@ -166,6 +169,8 @@ class TorchLoopState:
         for module, value in self._whole.extra_states().items():
             module.set_extra_state(value)
         for parameter in self._model.parameters():
+            from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+
             is_here = not isinstance(parameter, OfOtherStage)
             own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
             found = next(filter(None, self._stages.comm.gather_objects(own)))

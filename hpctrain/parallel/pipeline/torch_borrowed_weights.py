@@ -30,7 +30,7 @@ from hpctrain.comm.backoff import WHILE_WAITING, Backoff
 from hpctrain.comm.communicator import Communicator, Request
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.layout.parts import Parts
-from hpctrain.parallel.pipeline.payload import Arrival, Empty
+from hpctrain.parallel.passes.payload import Arrival, Empty
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, computing_with, give_away, take_back
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative

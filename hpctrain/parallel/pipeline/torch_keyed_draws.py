@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from traceback import walk_stack
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -28,13 +28,14 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import KeyedDropout
 from hpctrain.parallel.checks.torch_same_samples import random_state
 from hpctrain.parallel.parts.torch_user_hooks import without_hooks
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, trial_passes
-from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 from hpctrain.torch_support.torch_layer_kinds import DropoutBase
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import unchanged
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 
 T = TypeVar("T")
 Key = tuple[int, ...]
@@ -164,6 +165,9 @@ class KeyedDraws:
         kind = chunk, self._module.training, len(draws.keys)
         if not draws.keys or kind in self._checked or not (draws.in_mode or len(draws.ids) in self._first_lengths):
             return
+        from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+        from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
+
         self._checked.add(kind)
         trial = self.draws_type(draws.key, torch.cat([draws.ids[:1], draws.ids]), in_mode=True)
         with (

@@ -21,6 +21,7 @@ from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.meetings import Meetings
+from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.pipeline.torch_borrowed_weights import Loans
 from hpctrain.parallel.pipeline.torch_earlier_activations import EarlierActivations
 from hpctrain.parallel.pipeline.torch_finite_weights import FiniteWeights
@@ -28,7 +29,6 @@ from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk
 from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk, is_trial, refuse_call, uncompiled
 from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage, forget_derived, give_away, stage_of, take_back
 from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
-from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_part import TensorPart, plain

@@ -29,9 +29,9 @@ from hpctrain.nn.residual import Beside, Residual, SideBySide
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.parallel.checks.same_samples import check_same_samples
-from hpctrain.parallel.tensor.features import Features, after_attention, require_features
+from hpctrain.parallel.features import Features, after_attention, require_features
+from hpctrain.parallel.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
 from hpctrain.parallel.tensor.nn_split_linear import SplitLinear
-from hpctrain.parallel.tensor.placements import Column, LayerPlacement, Row, by_layer, parameter_parts, parts_of_linear
 
 Change = Callable[[], object]
 

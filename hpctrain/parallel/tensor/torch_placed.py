@@ -27,7 +27,7 @@ from hpctrain.nn.torch_operator import apply_operator
 from hpctrain.parallel.checks.lockstep import require_in_step
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
 from hpctrain.parallel.parts.torch_user_hooks import ShownTensors, refuse_pickle
-from hpctrain.parallel.tensor.placements import (
+from hpctrain.parallel.placements import (
     Column,
     Divided,
     LayerPlacement,

@@ -15,7 +15,7 @@ from itertools import chain
 import torch
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Replicated, Row, Split, by_layer
+from hpctrain.parallel.placements import Column, Divided, LayerPlacement, Replicated, Row, Split, by_layer
 from hpctrain.parallel.tensor.torch_split_attention import is_attention
 
 Layers = Mapping[str, torch.nn.Module]

@@ -28,7 +28,7 @@ from hpctrain.layout.parts import Part
 from hpctrain.nn.tensor_axis import TensorAxis
 from hpctrain.nn.torch_dropout import KeyedDropout, key_dropout
 from hpctrain.parallel.parts.torch_user_hooks import has_hooks, without_hooks
-from hpctrain.parallel.tensor.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
+from hpctrain.parallel.placements import Column, Divided, LayerPlacement, Row, as_pattern, replicated
 from hpctrain.parallel.tensor.torch_layouts import Activations, readers_of
 from hpctrain.parallel.tensor.torch_placed import PlacedLayers, PlacementFindings, copy_structure
 from hpctrain.parallel.tensor.torch_simulated_ranks import SimulatedRanks, UnmatchedSumError

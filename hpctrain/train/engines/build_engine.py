@@ -89,10 +89,14 @@ class EngineBuilder:
         import torch
 
         from hpctrain.nn.torch_loss import LOSSES
-        from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
         from hpctrain.train.engines.torch_engine import TorchEngine
 
-        loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes)
+        split_loss = None
+        if stage.classes:
+            from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
+
+            split_loss = split_cross_entropy
+        loss = build_loss(loss_name, self.training, LOSSES, split_loss, stage.classes)
         inputs = getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
         return TorchEngine(stage.model, optimizer, loss=loss, inputs=inputs, chunks=stage.chunks, domain=stage.domain)
 

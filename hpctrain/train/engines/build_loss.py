@@ -94,7 +94,7 @@ def build_loss(
     name: str,
     settings: Training,
     losses: Mapping[str, Loss],
-    split_cross_entropy: Callable[..., Sequence[Any]],
+    split_cross_entropy: Callable[..., Sequence[Any]] | None,
     classes: SplitClasses | None,
 ) -> Loss:
     """One of the `losses` of a library, with its settings.
@@ -110,6 +110,7 @@ def build_loss(
                 f'loss "{name}" needs all: in your own model use column(gather=True) for this layer, otherwise '
                 "parallel.tensor=1"
             )
+        assert split_cross_entropy is not None
         loss = replace(loss, function=partial(split_cross_entropy, classes=classes))
     if settings.label_smoothing:
         loss = replace(loss, function=partial(loss.function, label_smoothing=settings.label_smoothing))

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from hpctrain.data.batch import Batch
-from hpctrain.parallel.pipeline.executor import Chunks
+from hpctrain.parallel.passes.executor import Chunks
 from hpctrain.parallel.step import MetricSums
 
 

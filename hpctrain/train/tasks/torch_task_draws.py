@@ -13,13 +13,15 @@ import ctypes
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
 from hpctrain.parallel.pipeline.torch_keyed_draws import Key, KeyedDraws, PassDraws
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 from hpctrain.torch_support.torch_autograd import eager
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 
 
 @dataclass

@@ -19,10 +19,9 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
-from hpctrain.parallel.domain.torch_split_samples import SplitSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
-from hpctrain.parallel.pipeline.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device
@@ -66,11 +65,11 @@ class TaskEngine(LoopChunks):
     def __init__(self, task: Task, model: TaskModel, *, seed: int, has_own_schedule: bool = False) -> None:
         """`has_own_schedule`: a scheduler sets the learning rates."""
         module, synchronizer, terms = model.module, model.synchronizer, model.terms
-        layers, stage = synchronizer.layers, synchronizer.stage
+        layers, stage = synchronizer.split_samples, synchronizer.stage
         self._has_step = overrides(task, "step")
         whole = partial(task.step if self._has_step else call_with, module)
         loss = Loss(lambda *_: (), terms.names)
-        if isinstance(layers, SplitSamples):
+        if layers is not None:
             super().__init__(stage.model if stage else module, layers.chunks, loss, layers.part, stage)
         else:
             super().__init__(stage.model if stage else module, stage.chunks if stage else {0: whole}, loss, stage=stage)

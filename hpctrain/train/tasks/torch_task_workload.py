@@ -30,13 +30,8 @@ from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
-from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
-from hpctrain.parallel.pipeline.torch_passes import TorchPass
-from hpctrain.parallel.pipeline.torch_stage import LoopStage, keep_own
-from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
+from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.precision import Precision
-from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
 from hpctrain.parallel.torch_user_module import LoopModule
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.device import use_torch_device
@@ -63,6 +58,7 @@ from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 if TYPE_CHECKING:
+    from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
     from hpctrain.train.engines.build_engine import Build
     from hpctrain.train.engines.engine import TimedEngine
 
@@ -177,6 +173,8 @@ class TaskWorkload:
 
     def engine_alone(self, build: Build) -> TimedEngine:
         """See `Workload`."""
+        from hpctrain.parallel.pipeline.torch_stage import keep_own
+
         stage = cast(_TaskStage, build())
         if self.training.checkpoint_activations:
             checkpoint_activations(stage)
@@ -272,6 +270,8 @@ class _TaskBlocks(LoopModule):
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Also refuses what the first step would."""
+        from hpctrain.parallel.pipeline.torch_stage_checks import batch_norms, refuse_statistics
+
         self._lent.restore()
         if not len(self._inputs):
             raise ModelError("a task that defines step() cannot be cut into stages")
@@ -307,6 +307,8 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         prepare: Callable[[Any], Any],
         sixteen_bits: str | None,
     ) -> None:
+        from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
+
         module, self._has_step = stage.module, overrides(task, "step")
         is_cut = stage.model is not module
         loss = Loss(lambda *_: (), terms.names)
@@ -314,6 +316,8 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         self._classes = stage.classes
         self._chunks = stage.chunks
         if is_cut and all(isinstance(chunk, ModuleChunk) for chunk in stage.chunks.values()):
+            from hpctrain.parallel.pipeline.torch_stage import LoopStage
+
             self._stage = LoopStage(module, stage, stage.earlier, in_halves=False)
             self._stage.weight_gradients.close()  # see `prepare_backward`
         elif stage.chunks.get(0) is module:
@@ -355,6 +359,8 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
         """With the metrics."""
         batch, outputs, self._outputs = cast(CollatedBatch, forward_pass.batch), self._outputs, None
         if self._classes and torch.is_tensor(outputs):  # as in training
+            from hpctrain.parallel.tensor.torch_split_classes import SplitLogits
+
             outputs = SplitLogits.of(outputs, self._classes)
         own = self._domain.samples(len(batch))
         data = batch.collated if own == slice(0, len(batch)) else self._prepare(batch.of(own).collated)

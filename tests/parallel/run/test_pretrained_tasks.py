@@ -15,7 +15,7 @@ from support.tiny_pretrained import VOCABULARY, save_model, texts, write_jsonl
 import hpctrain
 from hpctrain.checkpoint.__main__ import main as checkpoint_command
 from hpctrain.errors import DataError, ModelError
-from hpctrain.parallel import torch_user_module
+from hpctrain.parallel.tensor import torch_placement_check
 from hpctrain.pretrained.hub import model_folder
 from hpctrain.run.start.load import load_continued
 from hpctrain.torch_support.tracing.torch_deferred_init import _DeferredValues
@@ -184,13 +184,13 @@ def test_all_ranks_refuse_bad_input_together(group, folder):
 
 
 def test_placements_are_checked_with_a_few_tokens(group, folder, monkeypatch):
-    shapes, check = [], torch_user_module.check
+    shapes, check = [], torch_placement_check.check
 
     def noting(module, placements, inputs, *others, **options):
         shapes.append(inputs["input_ids"].shape)
         return check(module, placements, inputs, *others, **options)
 
-    monkeypatch.setattr(torch_user_module, "check", noting)
+    monkeypatch.setattr(torch_placement_check, "check", noting)
     data = corpus(group, folder, "llama", [{"text": "w1 " * 30}] * 8)
     train(folder, "run", "task.kind=causal_lm", *data, "training.max_steps=1", "parallel.tensor=2")
     assert shapes == [(2, 7)] * (group.rank == 0 and group.size % 2 == 0)

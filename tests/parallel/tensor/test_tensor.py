@@ -37,9 +37,9 @@ from hpctrain.optim.build import build_optimizer, build_torch_optimizer
 from hpctrain.parallel.axes import ModelAxes, tensor_axis
 from hpctrain.parallel.parallelize import split_model
 from hpctrain.parallel.plan import Plan, schedule_of
+from hpctrain.parallel.shared_gradients import TensorGradients
 from hpctrain.parallel.state import Segment, sha256, shards
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.parallel.tensor.gradients import TensorGradients
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.run.timing.step_timer import StepTimer

@@ -24,8 +24,8 @@ from hpctrain.models.layers.reshape import FlattenSpec
 from hpctrain.models.layers.spec import LayerSpec, RowSplit, Shape, TensorSplit
 from hpctrain.nn.module import Array, Module, Parameter, Saved
 from hpctrain.parallel.axes import ModelAxes
+from hpctrain.parallel.features import Features
 from hpctrain.parallel.parallelize import split_model
-from hpctrain.parallel.tensor.features import Features
 
 
 class NnScale(Module):

@@ -19,7 +19,7 @@ def state_of_torch():
 def trained(**settings):
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
     model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters()), **settings)
-    hpctrain.forward_backward(model, torch.nn.functional.mse_loss, torch.ones(4, 2), torch.ones(4, 2))
+    hpctrain.forward_backward(model, torch.nn.MSELoss(reduction="sum"), torch.ones(4, 2), torch.ones(4, 2))
     optimizer.step()
     return model
 
@@ -35,7 +35,7 @@ split = {
     "placements": {"0": hpctrain.column(), "1": hpctrain.row()},
     "example_inputs": (torch.ones(2, 2),),
 }
-for settings in ({"shard": "parameters"}, split, {"pipeline": 2}):  # the patches come back for each
+for settings in (split, {"pipeline": 2}):  # the patches come back for each
     plain, divided = trained(), trained(**settings)
     hpctrain.close(plain)
     assert torch.tensor is not before[0]

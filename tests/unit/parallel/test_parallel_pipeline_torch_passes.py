@@ -7,7 +7,7 @@ import torch
 from hpctrain.data.batch import Batch
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_loss import LOSSES
-from hpctrain.parallel.pipeline.torch_passes import TorchChunks
+from hpctrain.parallel.passes.torch_passes import TorchChunks
 
 
 class Detached(torch.nn.Linear):

@@ -12,8 +12,8 @@ from torch.utils.checkpoint import checkpoint
 
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_transformer import Positions
-from hpctrain.parallel.pipeline import torch_weight_gradients
-from hpctrain.parallel.pipeline.torch_weight_gradients import WeightGradients, _add
+from hpctrain.parallel.passes import torch_weight_gradients
+from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients, _add
 from hpctrain.parallel.torch_activation_checkpointing import recompute_activations
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*weight_norm.* is deprecated")

@@ -10,8 +10,8 @@ from hpctrain.nn.linear import Linear
 from hpctrain.nn.residual import SideBySide
 from hpctrain.nn.sequential import Sequential
 from hpctrain.nn.tensor_axis import TensorAxis
+from hpctrain.parallel.placements import column, row
 from hpctrain.parallel.tensor.nn_placed import PlacedLayers
-from hpctrain.parallel.tensor.placements import column, row
 
 AXIS = TensorAxis(0, 2)
 

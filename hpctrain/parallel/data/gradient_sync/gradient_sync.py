@@ -13,8 +13,8 @@ from hpctrain.comm.background import BackgroundTask, BackgroundWorker, Condition
 from hpctrain.comm.communicator import Steps
 from hpctrain.parallel.data.node_sums import NodeSums
 from hpctrain.parallel.memory import private
-from hpctrain.parallel.pipeline.tied_weights import TiedWeights
 from hpctrain.parallel.state import StateArrays
+from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import Notes, Places, Trainable
 
 T = TypeVar("T")

@@ -36,7 +36,7 @@ from hpctrain.layout.summation_tree import Subtree, TreeSum, subtrees
 from hpctrain.parallel.data.gradient_sync.gradient_sync import PrivateGradientBuffers
 from hpctrain.parallel.data.route import Route
 from hpctrain.parallel.memory import private
-from hpctrain.parallel.pipeline.tied_weights import TiedWeights
+from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import Notes, Trainable
 
 

@@ -126,7 +126,7 @@ class ShardedTensor(torch.Tensor):
     _sharded_is_parameter = False
 
     # As for a Parameter, torch skips this method and goes on to `__torch_dispatch__`.
-    __torch_function__ = torch.nn.Parameter.__torch_function__  # type: ignore[assignment]
+    __torch_function__ = torch.nn.Parameter.__torch_function__
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]

@@ -24,7 +24,7 @@ from hpctrain.errors import CommunicationError
 from hpctrain.layout.schedules.exchanges import with_exchanges
 from hpctrain.layout.schedules.instructions import Instruction
 from hpctrain.layout.schedules.schedule import Schedule, forward_only
-from hpctrain.parallel.pipeline.payload import KIND, Empty, Kind, NoGradient
+from hpctrain.parallel.passes.payload import KIND, Empty, Kind, NoGradient
 
 _HEADER = np.dtype([("length", np.int64), ("kind", KIND)])
 _NO_ARRAY, _CANCELLED = -1, -2  # instead of the length of the first axis

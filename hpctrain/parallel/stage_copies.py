@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.registry import distributed_models
 
 if TYPE_CHECKING:
     from hpctrain.parallel.pipeline.own_stage import OwnStage
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 def copies_in_stages(model: Any) -> list[tuple[Any, OwnStage]]:
     """Those among `model` and its submodules, each with the stage of its original, which is still distributed."""
-    if not is_torch(model):
+    if not is_torch(model) or not any(synchronizer.stage for _, synchronizer in distributed_models()):
         return []
     from hpctrain.parallel.pipeline.torch_module_chunk import refuse_call
     from hpctrain.parallel.pipeline.torch_other_stages import stage_of
