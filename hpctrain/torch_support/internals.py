@@ -4,7 +4,8 @@ Other files write `internals.graph_task_id()`. The first use looks the name up, 
 so later uses cost no further call. Importing this file imports nothing of torch.
 
 A feature calls `require` before it changes anything. A missing name refuses the features that it is `needed_by`; all
-others get its substitute, and the user gets one note.
+others get its substitute, and the user gets one note. A file may use a name while it is imported, for a base class or a
+decorator, only if the name has a fallback.
 """
 
 from __future__ import annotations
@@ -260,6 +261,10 @@ NOT_RISKY = {
 }
 """Names with an underscore that any file may use, by the reason."""
 
+_FIRST_USED_IN_STEPS = (
+    *("graph_task_id", "checkpoint_code", "is_checkpoint_valid", "is_legacy_batchedtensor", "forward_ad"),
+    *("foreach_copy", "foreach_norm", "profiler_enabled", "compile_context", "pin_memory", "DisableFuncTorch"),
+)
 _MISSING = object()
 _notes: list[str] = []
 
@@ -300,17 +305,8 @@ def note_missing(name: str) -> None:
 
 def take_notes() -> list[str]:
     """The notes on missing names that the user has not got yet."""
-    for name in (
-        "graph_task_id",
-        "checkpoint_code",
-        "foreach_copy",
-        "foreach_norm",
-        "profiler_enabled",
-        "is_checkpoint_valid",
-        "is_legacy_batchedtensor",
-        "forward_ad",
-    ):
-        if not has(name):  # these are first used in a step, which prints no notes
+    for name in _FIRST_USED_IN_STEPS:  # a step prints no notes
+        if not has(name):
             note_missing(name)
     notes = _notes.copy()
     _notes.clear()
