@@ -136,7 +136,7 @@ def test_the_rule_can_be_broken(rule: rules.Rule, name: str, source: str) -> Non
 def test_folders_may_not_import_each_other(use: str, circles: int) -> None:
     """Though no module imports itself."""
     sources = {
-        "plan": "from hpctrain.parallel.passes.messages import Messages\nclass Plan(Messages): ...",
+        "plan": "from hpctrain.parallel.pipeline.messages import Messages\nclass Plan(Messages): ...",
         "pipeline.messages": "class Messages: ...",
         "pipeline.stage": f"from hpctrain.parallel.plan import Plan\n{use}",
     }
