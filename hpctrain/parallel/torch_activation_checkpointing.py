@@ -17,7 +17,6 @@ import torch
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.pipeline.torch_module_chunk import ModuleChunk
 from hpctrain.torch_support.torch_layer_kinds import NormBase
 
 _Chain = (torch.nn.Sequential, torch.nn.ModuleList)
@@ -33,7 +32,7 @@ def recompute_activations(model: torch.nn.Module) -> None:
     Raises ModelError for a model without any such chain, and for one whose layers keep running statistics, because
     these would count each batch twice.
     """
-    own_blocks = [*model.own_blocks().values()] if isinstance(model, ModuleChunk) else []
+    own_blocks = [*getattr(model, "own_blocks", dict)().values()]  # of a `ModuleChunk`
     inside = (layer for part in own_blocks or [model] for layer in part.modules())
     if any(isinstance(module, NormBase) and module.track_running_stats for module in inside):
         raise ModelError(

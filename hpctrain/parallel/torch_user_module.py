@@ -163,8 +163,8 @@ class LoopModule:
             from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 
             return ModuleBlocks(module)
+        from hpctrain.parallel.passes.torch_keyed_draws import in_trial
         from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
-        from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
         from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
 
         if not len(self._inputs):
@@ -221,7 +221,7 @@ class LoopModule:
 
         given = [*tensors_in(self._inputs)]
         if lists_blocks(self._module) and len(given) == 1:
-            from hpctrain.parallel.pipeline.torch_keyed_draws import in_trial
+            from hpctrain.parallel.passes.torch_keyed_draws import in_trial
             from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
 
             with standing_in(self._module), trial_passes():

@@ -99,7 +99,7 @@ NAMES = {
         "torch._C._autograd:_profiler_enabled", (BACKEND,), lambda: True, "the operations of a step are not counted"
     ),
     # Transforms of torch.func
-    "are_transforms_active": PrivateName("torch._C:_are_functorch_transforms_active", (TRAINING,)),
+    "are_transforms_active": PrivateName("torch._C:_are_functorch_transforms_active", (), substitutes.has_interpreter),
     "DisableFuncTorch": PrivateName(
         "torch._C:_DisableFuncTorch", _SPLIT, nullcontext, "built-in dropout may fail inside torch.func"
     ),
@@ -177,6 +177,12 @@ NAMES = {
     "loader_worker": _attribute("torch.utils.data._utils.worker:_worker_info", (WORKERS,)),
     "pin_memory": PrivateName(
         "torch.utils.data._utils.pin_memory:pin_memory", (), lambda data: data, "batches of streams are not pinned"
+    ),
+    "set_initial_seed": PrivateName(
+        "hpctrain.torch_support.torch_generator:set_initial_seed",
+        substitute=substitutes.reseed,
+        effect="in the model of model.factory, random layers after a Dropout get other numbers",
+        probe="keeps_next_numbers",
     ),
     # The compiler
     "FrameAction": _of_frames("torch._C._dynamo.eval_frame:_FrameAction", probe="has_frame_actions"),
@@ -264,6 +270,7 @@ NOT_RISKY = {
 _FIRST_USED_IN_STEPS = (
     *("graph_task_id", "checkpoint_code", "is_checkpoint_valid", "is_legacy_batchedtensor", "forward_ad"),
     *("foreach_copy", "foreach_norm", "profiler_enabled", "compile_context", "pin_memory", "DisableFuncTorch"),
+    *("are_transforms_active", "set_initial_seed"),
 )
 _MISSING = object()
 _notes: list[str] = []

@@ -67,3 +67,17 @@ def norm_of_each(tensors: Sequence[Any], order: float, dtype: Any = None) -> lis
     import torch
 
     return [torch.linalg.vector_norm(tensor, order, dtype=dtype) for tensor in tensors]
+
+
+def has_interpreter() -> bool:
+    """Whether a transform of `torch.func` is running."""
+    import torch
+
+    return torch._C._functorch.peek_interpreter_stack() is not None
+
+
+def reseed(seed: int) -> None:
+    """Seed the generator of the CPU."""
+    import torch
+
+    torch.default_generator.manual_seed(seed)

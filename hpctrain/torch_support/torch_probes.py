@@ -61,6 +61,16 @@ def creates_scale(create: Callable[..., None]) -> bool:
     return before is None and scaler._scale is not None
 
 
+def keeps_next_numbers(set_initial_seed: Callable[[int], None]) -> bool:
+    """The generator reports the new seed, and draws what it would have drawn."""
+    with torch.random.fork_rng(devices=[]):
+        expected = torch.rand(4, device="cpu")
+    with torch.random.fork_rng(devices=[]):
+        seed = torch.initial_seed() ^ 1
+        set_initial_seed(seed)
+        return torch.initial_seed() == seed and torch.equal(torch.rand(4, device="cpu"), expected)
+
+
 def has_frame_actions(actions: Any) -> bool:
     """The actions SKIP and DEFAULT exist."""
     return hasattr(actions, "SKIP") and hasattr(actions, "DEFAULT")

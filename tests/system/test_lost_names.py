@@ -35,8 +35,7 @@ def test_two_replicas_need_no_other_axis_and_no_expendable_name(launch, tmp_path
     (without,) = trained(launch, tmp_path / "without", "+".join(EXPENDABLE), ranks=2)
     assert without["weights"] == usual["weights"]
     assert len(without["notes"]) == len(set(without["notes"])) > 0
-    of_draws = ["hpctrain.parallel.pipeline", "hpctrain.parallel.pipeline.torch_keyed_draws"]  # their base classes
-    assert usual["modules"] == {"script and job": [], "task": of_draws}
+    assert usual["modules"] == {"script and job": [], "task": []}
 
 
 def test_closing_the_last_model_restores_torch(launch):

@@ -22,8 +22,8 @@ from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.forward_backward.torch_loss_weights import global_sums
 from hpctrain.parallel.forward_backward.torch_user_loss import LossFunction, UserLoss
+from hpctrain.parallel.passes.torch_keyed_draws import use_up_key
 from hpctrain.parallel.passes.torch_passes import TorchChunks
-from hpctrain.parallel.pipeline.torch_keyed_draws import use_up_key
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.registry import synchronizer_of
 from hpctrain.parallel.step import StepPasses

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from hpctrain.data.batch import Batch
+from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.passes.torch_passes import TorchChunks, TorchPass
-from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
 
@@ -49,9 +49,13 @@ class LoopChunks(TorchChunks):
 
     def _with_one_more(self, batch: Batch, chunk: int, inputs: torch.Tensor | None) -> None:
         """A pass in which the first sample is there twice."""
+        from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+        from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
+
         order = [0, *range(len(batch))]
-        given, inputs = each_tensor((batch.inputs, inputs), lambda x: x[order] if x.dim() else x)
-        super().forward(replace(batch, inputs=given, ids=batch.ids[order]), chunk, inputs)
+        with trial_passes(), tolerating_errors():  # the module may need its hooks, or this number of samples
+            given, inputs = each_tensor((batch.inputs, inputs), lambda x: x[order] if x.dim() else x)
+            super().forward(replace(batch, inputs=given, ids=batch.ids[order]), chunk, inputs)
 
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         """`KeyedDraws` does this."""

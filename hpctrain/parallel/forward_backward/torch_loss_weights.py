@@ -10,7 +10,7 @@ import torch
 from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.pipeline.torch_keyed_draws import next_key
+from hpctrain.parallel.passes.torch_keyed_draws import next_key
 from hpctrain.parallel.plan import Plan
 
 _ROUNDING = 1e-6  # of sums that ranks with other threads or devices have computed

@@ -166,11 +166,11 @@ class TorchLoopState:
         states = [[*optimizer.state.values()] for optimizer in self._optimizers]
         if not (self._stage and self._stage.fits_everywhere(states)):
             return
+        from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
+
         for module, value in self._whole.extra_states().items():
             module.set_extra_state(value)
         for parameter in self._model.parameters():
-            from hpctrain.parallel.pipeline.torch_other_stages import OfOtherStage
-
             is_here = not isinstance(parameter, OfOtherStage)
             own = [copied(optimizer.state.get(parameter), "cpu") for optimizer in self._optimizers] if is_here else None
             found = next(filter(None, self._stages.comm.gather_objects(own)))

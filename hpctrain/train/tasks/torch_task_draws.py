@@ -9,7 +9,6 @@ results: the first call of a layer has the masks of a built-in model, and dropou
 
 from __future__ import annotations
 
-import ctypes
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,7 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from hpctrain.parallel.pipeline.torch_keyed_draws import Key, KeyedDraws, PassDraws
+from hpctrain.parallel.passes.torch_keyed_draws import Key, KeyedDraws, PassDraws
+from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager
 
 if TYPE_CHECKING:
@@ -97,11 +97,7 @@ class FactoryDraws(SeededDraws):
         return _as_built_in(super().next_key(layer))
 
     def _set_seed(self, seed: int) -> None:
-        """The state begins with the result of `initial_seed()`, on which the next numbers do not depend."""
-        state = torch.get_rng_state()
-        ctypes.c_uint64.from_address(state.data_ptr()).value = seed  # torch.func would intercept an operator
-        torch.set_rng_state(state)
-        assert torch.initial_seed() == seed, "torch has changed the format of its generator's state"
+        internals.set_initial_seed(seed)
 
 
 class FactoryStageDraws(DrawsByLayer):

@@ -20,8 +20,8 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.passes.torch_passes import TorchPass
-from hpctrain.parallel.pipeline.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.device import describe_device

@@ -165,17 +165,12 @@ class KeyedDraws:
         kind = chunk, self._module.training, len(draws.keys)
         if not draws.keys or kind in self._checked or not (draws.in_mode or len(draws.ids) in self._first_lengths):
             return
-        from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
-        from hpctrain.parallel.pipeline.torch_stage_checks import tolerating_errors
-
         self._checked.add(kind)
         trial = self.draws_type(draws.key, torch.cat([draws.ids[:1], draws.ids]), in_mode=True)
         with (
             unchanged(self._module),
             without_hooks(self._module.modules()),
-            trial_passes(),
             torch.no_grad(),
-            tolerating_errors(),  # the module may need its hooks, or this number of samples
             suppress(ModelError),
         ):
             self._attempt(chunk, trial, lambda _: with_one_more(), None)
