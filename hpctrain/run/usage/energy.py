@@ -1,17 +1,17 @@
-"""Energy counters: RAPL for processors and their memory, and NVML for NVIDIA's GPUs."""
+"""Energy counters: RAPL for processors and their memory, NVML for NVIDIA's GPUs, and Cray's for whole nodes."""
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf, isfinite, nan
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 POWERCAP = Path("/sys/class/powercap")
+CRAY_ENERGY = Path("/sys/cray/pm_counters/energy")
 _POLL_SECONDS = 10.0  # a counter of RAPL may wrap around within three minutes
 _MOST_WATTS = 1000.0  # of one such counter
 
@@ -37,25 +37,34 @@ def _joules(file: Path) -> float:
     return int(file.read_text()) / 1e6
 
 
+def cray_counters() -> list[EnergyCounter]:
+    """The counter of a whole node of an HPE Cray system, including its GPUs."""
+    return [EnergyCounter(_cray_joules)]
+
+
+def _cray_joules() -> float:
+    count, unit, *_timestamp = CRAY_ENERGY.read_text().split()
+    if unit != "J":
+        raise ValueError(f"{CRAY_ENERGY} counts in {unit}")
+    return float(count)
+
+
 def nvml_counters(identity: str) -> list[EnergyCounter]:
-    """Of the GPU with this UUID or PCI address. The library comes with the driver, so no package is needed."""
-    library, device = ctypes.CDLL("libnvidia-ml.so.1"), ctypes.c_void_p()
+    """The counter of the GPU with this UUID or PCI address."""
+    import pynvml
 
-    def call(name: str, *arguments: object) -> None:
-        if not hasattr(library, name) or getattr(library, name)(*arguments):
-            raise OSError(f"{name} has failed")
+    def call(function: Callable[..., Any], *arguments: object) -> Any:
+        try:
+            return function(*arguments)
+        except pynvml.NVMLError as error:  # no driver, another vendor's GPU, or one older than Volta
+            raise OSError("NVML has failed") from error
 
-    def read() -> float:
-        millijoules = ctypes.c_ulonglong()
-        call("nvmlDeviceGetTotalEnergyConsumption", device, ctypes.pointer(millijoules))
-        return millijoules.value / 1e3
-
-    call("nvmlInit_v2")
+    call(pynvml.nvmlInit)
     if ":" in identity:
-        call("nvmlDeviceGetHandleByPciBusId_v2", identity.encode(), ctypes.pointer(device))
+        device = call(pynvml.nvmlDeviceGetHandleByPciBusId, identity.encode())
     else:
-        call("nvmlDeviceGetHandleByUUID", f"GPU-{identity.removeprefix('GPU-')}".encode(), ctypes.pointer(device))
-    return [EnergyCounter(read)]
+        device = call(pynvml.nvmlDeviceGetHandleByUUID, f"GPU-{identity.removeprefix('GPU-')}".encode())
+    return [EnergyCounter(lambda: call(pynvml.nvmlDeviceGetTotalEnergyConsumption, device) / 1e3)]
 
 
 class EnergyMeter:
@@ -79,7 +88,7 @@ class EnergyMeter:
             try:
                 if isfinite(self._joules):
                     self._add()
-            except (OSError, ValueError):
+            except (ImportError, OSError, ValueError):
                 self._joules = nan
             return self._joules
 

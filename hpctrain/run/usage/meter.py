@@ -14,10 +14,10 @@ from hpctrain.collectives.group import Group
 from hpctrain.comm.numa import own_cores
 from hpctrain.comm.operation import Op
 from hpctrain.run.usage.cpu_times import busy_seconds, own_seconds
-from hpctrain.run.usage.energy import EnergyMeter, nvml_counters, rapl_counters
+from hpctrain.run.usage.energy import EnergyMeter, cray_counters, nvml_counters, rapl_counters
 
 _LEAST_SECONDS = 0.5  # for a load: Linux counts in hundredths of a second
-_CPU = ""  # in place of the identity of a GPU
+_SOURCES = ("RAPL", "NVML", "Cray")
 
 
 class UsageMeter:
@@ -30,8 +30,8 @@ class UsageMeter:
 
     def __init__(self, group: Group) -> None:
         self._group, self.shares_machines = group, False
-        self._meters: dict[str, EnergyMeter] = {}
-        self._joules: dict[str, float] = {}  # this and the following: when training began
+        self._meters: dict[tuple[str, str], EnergyMeter] = {}  # by source, and the identity of a GPU
+        self._joules: dict[tuple[str, str], float] = {}  # this and the following: when training began
         self._busy: dict[int, float] = {}
         self._own = nan
         self._began = self._opened = time.monotonic()
@@ -40,11 +40,12 @@ class UsageMeter:
         """The run begins, after so much of its start-up."""
         self._opened = time.monotonic() - seconds_before
         if self._group.local_rank == 0:
-            self._meters[_CPU] = EnergyMeter(rapl_counters)
+            self._meters["RAPL", ""] = EnergyMeter(rapl_counters)
+            self._meters["Cray", ""] = EnergyMeter(cray_counters)
 
     def add_gpu(self, identity: str) -> None:
         """This rank computes on it."""
-        self._meters[identity] = EnergyMeter(partial(nvml_counters, identity))
+        self._meters["NVML", identity] = EnergyMeter(partial(nvml_counters, identity))
 
     def begin_training(self) -> None:
         """Power and load are the means from here on."""
@@ -65,20 +66,22 @@ class UsageMeter:
         own_load = (own_seconds() - self._own) / seconds if seconds >= _LEAST_SECONDS else nan
         joules = {name: meter.joules() or nan for name, meter in self._meters.items()}  # virtual machines count 0
         used = {name: (now, (now - self._joules.get(name, nan)) / seconds) for name, now in joules.items()}
-        sums, others = np.zeros((2, 2)), 0.0  # joules and watts, of processors and of GPUs
+        sums, others = np.zeros((len(_SOURCES), 2)), 0.0  # joules and watts of each source
+        rapl, nvml, cray = sums
         if node := group.node_comm.gather_objects((used, own_load, own_cores()), root=0):
-            for name, pair in {name: pair for of_rank, _, _ in node for name, pair in of_rank.items()}.items():
-                sums[int(name != _CPU)] += pair  # once, also for a GPU that ranks share
+            for (source, _), pair in {name: pair for of_rank, _, _ in node for name, pair in of_rank.items()}.items():
+                sums[_SOURCES.index(source)] += pair  # once, also for a GPU that ranks share
             cores = {core for _, _, of_rank in node for core in of_rank}
             others = _share_of_others([loads.get(core, nan) for core in cores], sum(load for _, load, _ in node))
         if self.shares_machines:
-            sums[0], others = nan, inf
+            rapl[:] = cray[:] = nan
+            others = inf
         group.all_reduce(sums.reshape(-1), Op.SUM)
         wall, others = group.all_reduce(np.array([time.monotonic() - self._opened, others]), Op.MAX).tolist()
         return {
             "wall_seconds": wall,
             "other_load": others if isfinite(others) else None,
-            "energy": _energy(sums[0], sums[1], samples_per_second),
+            "energy": _energy(rapl, nvml, cray, samples_per_second),
         }
 
 
@@ -88,10 +91,12 @@ def _share_of_others(loads: Collection[float], own: float) -> float:
     return min(max(share, 0.0), 1.0) if isfinite(share) else inf
 
 
-def _energy(cpu: np.ndarray, gpu: np.ndarray, samples_per_second: float) -> dict[str, Any] | None:
-    sources = {name: pair for name, pair in (("RAPL", cpu), ("NVML", gpu)) if (pair > 0).all()}
-    if not sources or np.isnan(gpu).any():  # processors alone say little about a run on GPUs
-        return None
+def _energy(rapl: np.ndarray, nvml: np.ndarray, cray: np.ndarray, samples_per_second: float) -> dict[str, Any] | None:
+    sources = {name: pair for name, pair in (("RAPL", rapl), ("NVML", nvml)) if (pair > 0).all()}
+    if not sources or np.isnan(nvml).any():  # processors alone say little about a run on GPUs
+        if not (cray > 0).all():
+            return None
+        sources = {"Cray": cray}  # the second choice, because it includes the GPUs that the run does not use
     joules, watts = np.sum([*sources.values()], axis=0).tolist()
     return energy_entry("+".join(sources), joules, watts, samples_per_second)
 

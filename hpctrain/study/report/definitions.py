@@ -64,7 +64,8 @@ DEFINITIONS: Mapping[str, str] = {
     ),
     "Energy per sample": (
         "The mean power of all nodes, divided by the samples a second. RAPL covers processors and memory, NVML the "
-        "GPUs in use, and Slurm what the site measures. All of them include other programs on the same hardware."
+        "GPUs in use, Cray whole nodes, and Slurm what the site measures. All of them include other programs "
+        "on the same hardware."
     ),
     "Memory per rank, sent per step": (
         "Largest peak of resident memory of any rank; largest number of bytes that any rank sends in a mean step. "

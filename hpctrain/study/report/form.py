@@ -14,7 +14,12 @@ from hpctrain.study.results import FileCount
 from hpctrain.study.scaling import ScalingPoint, Series
 from hpctrain.study.verdict import TYPICAL_EFFICIENCY, job_sizes
 
-_SOURCES = {"RAPL": "RAPL (processors, memory)", "NVML": "NVML (GPUs)", "Slurm": "Slurm's accounting"}
+_SOURCES = {
+    "RAPL": "RAPL (processors, memory)",
+    "NVML": "NVML (GPUs)",
+    "Cray": "Cray (whole nodes)",
+    "Slurm": "Slurm's accounting",
+}
 
 
 def form_tables(found: Findings) -> dict[str, Table]:

@@ -14,25 +14,32 @@ from hpctrain.collectives.group import Group
 from hpctrain.run.usage import energy, meter
 
 
-@pytest.mark.parametrize("lacking", ["", "RAPL", "NVML", "own machines"])
+@pytest.mark.parametrize("lacking", ["", "RAPL", "NVML", "NVML and Cray", "own machines"])
 def test_nodes_and_shared_gpus_count_once_and_a_source_needs_all_ranks(
     nodes: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacking: str
 ) -> None:
     own, gpu = tmp_path / str(nodes.rank), [0.0]
     lacks = lacking if nodes.node == nodes.num_nodes - 1 else ""
     monkeypatch.setattr(energy, "POWERCAP", own / "absent" if lacks == "RAPL" else own)
-    monkeypatch.setattr(meter, "nvml_counters", lambda _: [energy.EnergyCounter(lambda: gpu[0])] * (lacks != "NVML"))
+    monkeypatch.setattr(
+        meter, "nvml_counters", lambda _: [energy.EnergyCounter(lambda: gpu[0])] * ("NVML" not in lacks)
+    )
+    monkeypatch.setattr(energy, "CRAY_ENERGY", own / ("absent" if "Cray" in lacks else "energy"))
     write_rapl(own, 0)
+    (own / "energy").write_text("7 J")
     with closing(meter.UsageMeter(nodes)) as usage:
         usage.shares_machines = lacks == "own machines"
         usage.open(0.0)
         usage.add_gpu("shared")
         usage.begin_training()
         write_rapl(own, 10)
+        (own / "energy").write_text("507 J")
         gpu[0] = 100.0
         found = usage.summary(4.0)["energy"]
-    if lacking == "NVML":
+    if lacking == "NVML and Cray":
         assert found is None
+    elif lacking == "NVML":
+        assert (found["source"], found["joules"]) == ("Cray", 500 * nodes.num_nodes)
     else:
         assert (found["source"], found["joules"] / nodes.num_nodes) == (
             ("NVML", 100) if lacking else ("RAPL+NVML", 130)

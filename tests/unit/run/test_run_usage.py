@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable
 from contextlib import closing
 from math import isnan
@@ -10,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pynvml
 import pytest
 import torch
 from support.energy_counters import write_rapl
@@ -24,7 +24,7 @@ from hpctrain.job.settings import Model
 from hpctrain.models.build import built_in_model
 from hpctrain.nn import torch_matmul
 from hpctrain.run.usage import cpu_times, energy, meter
-from hpctrain.run.usage.energy import EnergyMeter, nvml_counters, rapl_counters
+from hpctrain.run.usage.energy import EnergyMeter, cray_counters, nvml_counters, rapl_counters
 from hpctrain.run.usage.torch_flops import FlopCounter
 
 
@@ -33,6 +33,7 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Counters are in `tmp_path`, and only the test reads them."""
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(energy, "POWERCAP", tmp_path)
+    monkeypatch.setattr(energy, "CRAY_ENERGY", tmp_path / "energy")
     monkeypatch.setattr(EnergyMeter, "_poll", lambda self: None)
     for module in (energy, meter):
         monkeypatch.setattr(module, "time", clock)
@@ -62,16 +63,28 @@ def test_one_missed_reading_makes_the_energy_unknown(tmp_path: Path, clock: Any,
 def test_nvml_finds_the_gpu_and_counts_millijoules(clock: Any, monkeypatch: pytest.MonkeyPatch, identity: str) -> None:
     readings = iter([2**40, 2**40 + 2500, 7])
     library = SimpleNamespace(
-        nvmlInit_v2=lambda: 0,
-        nvmlDeviceGetHandleByUUID=lambda name, device: name != b"GPU-ab-12",
-        nvmlDeviceGetHandleByPciBusId_v2=lambda name, device: name != b"0000:3B:00.0",
-        nvmlDeviceGetTotalEnergyConsumption=lambda device, value: setattr(value.contents, "value", next(readings)),
+        nvmlInitWithFlags=lambda flags: 0,
+        nvmlDeviceGetHandleByUUID=lambda name, device: name.value != b"GPU-ab-12",
+        nvmlDeviceGetHandleByPciBusId_v2=lambda name, device: name.value != b"0000:3B:00.0",
+        nvmlDeviceGetTotalEnergyConsumption=lambda device, value: setattr(value._obj, "value", next(readings)) or 0,
     )
-    monkeypatch.setattr(ctypes, "CDLL", lambda name: library)
+    monkeypatch.setattr(pynvml, "nvmlLib", library)
+    monkeypatch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})
     gpu = EnergyMeter(lambda: nvml_counters(identity))
     assert [gpu.joules(), gpu.joules()] == [0, 2.5]
     assert isnan(gpu.joules())  # the driver was loaded again
     assert isnan(EnergyMeter(lambda: nvml_counters("another")).joules())
+
+
+@pytest.mark.parametrize("timestamp", ["", " 1700000000000000 us"])
+@pytest.mark.parametrize("fault", ["", "5 J", "9000000000 mJ"])
+def test_cray_counts_joules_until_a_reading_is_wrong(clock: Any, timestamp: str, fault: str) -> None:
+    node = EnergyMeter(cray_counters)
+    for joules in (0, 450):
+        energy.CRAY_ENERGY.write_text(f"{2**32 + joules} J{timestamp}\n")
+        assert node.joules() == joules
+    energy.CRAY_ENERGY.write_text(fault)
+    assert isnan(node.joules())
 
 
 def test_the_load_of_others_is_without_workers_and_foreign_cores(
