@@ -1,0 +1,54 @@
+"""The requirements, the pins and the checks at run time agree on the supported versions."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).parents[2]
+SCRIPT = runpy.run_path(str(ROOT / "scripts/lowest_versions.py"))
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [
+        ("torch", "2.8.0a0+5228986c39.nv25.6"),
+        ("torch", "2.10.0a0+git1"),
+        ("numpy", "1.26.4"),
+        ("transformers", "4.57.0"),
+    ],
+)
+def test_the_requirements_accept_what_vendors_install(name: str, version: str) -> None:
+    needs = [need for need in map(Requirement, SCRIPT["user_requirements"]()) if need.name == name]
+    assert needs
+    assert [need for need in needs if not need.specifier.contains(version, prereleases=True)] == []
+
+
+def test_installed_pins_accept_every_supported_python() -> None:
+    """`make check-pins` also finds missing wheels, but needs the package index."""
+    pythons = re.findall(r"^PINNED_PYTHONS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0].split()
+    assert f'python_requires=">={pythons[-1]}"' in (ROOT / "setup.py").read_text()
+    lines = re.findall(r"^(\S+)==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    pins = {canonicalize_name(name): version for name, version in lines}
+    accepted = {}
+    for package in metadata.distributions():
+        fields = package.metadata
+        if pins.get(canonicalize_name(fields["Name"])) == fields["Version"].partition("+")[0]:
+            accepted[fields["Name"]] = SpecifierSet(fields.get("Requires-Python", ""))
+    assert accepted
+    assert [(name, python) for name in accepted for python in pythons if python not in accepted[name]] == []
+
+
+@pytest.mark.parametrize("selection", ["unit.txt", "parallel.txt"])
+def test_the_selections_for_other_versions_name_existing_tests(selection: str) -> None:
+    for line in (ROOT / "tests/versions" / selection).read_text().splitlines():
+        path, _, test = line.partition("::")
+        assert (ROOT / path).exists()
+        assert not test or f"def {test.partition('[')[0]}(" in (ROOT / path).read_text(), line
