@@ -149,7 +149,15 @@ def as_placements(given: Mapping[str, object]) -> dict[str, LayerPlacement]:
 def own_placements(model: object) -> dict[str, LayerPlacement]:
     """The placements that a model defines, by a method `tensor_placements()` or the `tp_plan` of transformers."""
     listing = getattr(model, "tensor_placements", None)
-    return as_placements(listing() if listing else getattr(model, "tp_plan", None) or {})
+    return as_placements(listing() if listing else tp_plan_of(model))
+
+
+def tp_plan_of(model: object) -> dict[str, object]:
+    """The `tp_plan` of a model of transformers; empty for other models."""
+    plan = getattr(model, "tp_plan", None) or {}
+    base = getattr(model, "base_model_prefix", "")
+    # transformers 4 lists the layers of the base model twice: by their names, and without this prefix.
+    return {pattern: style for pattern, style in plan.items() if f"{base}.{pattern}" not in plan}
 
 
 def by_layer(

@@ -28,6 +28,13 @@ def check_installed(*, lora: bool) -> None:
             raise EnvironmentProblem(f'task.kind needs the package {package}: pip install "hpctrain[pretrained]"')
 
 
+def has_transformers_4() -> bool:
+    """Whether transformers is older than version 5, which changed how models are loaded and saved."""
+    import transformers
+
+    return transformers.__version__.startswith("4.")
+
+
 def model_folder(name: str, ranks: RankGroup, *, for_images: bool, revision: str = "") -> Path:
     """Rank 0 downloads what its cache lacks; then one rank of each host that does not see that cache. All ranks."""
     folder = ranks.collect(lambda: "" if ranks.rank else str(_fetch(name, for_images, revision or None)))[0]

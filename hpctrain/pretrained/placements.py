@@ -7,31 +7,45 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from hpctrain.errors import ModelError
-from hpctrain.parallel.placements import column, divided, row
+from hpctrain.parallel.placements import column, divided, row, tp_plan_of
+from hpctrain.pretrained.hub import has_transformers_4
 
-_WITHOUT_PLAN = (
+_DISTILBERT = {
+    **dict.fromkeys(("*.q_lin", "*.k_lin", "*.v_lin", "*.lin1"), column()),
+    **dict.fromkeys(("*.out_lin", "*.lin2"), row()),
+}
+_BERT = {  # also RoBERTa
+    **dict.fromkeys(("*.self.query", "*.self.key", "*.self.value", "*.intermediate.dense"), column()),
+    "*.output.dense": row(),
+}
+_HEADS = divided("num_attention_heads", "all_head_size")
+_WITHOUT_PLAN: tuple[Mapping[str, Any], ...] = (
     {"*.attn": divided("split_size"), "*.c_attn": column(3), "*.c_fc": column(), "*.c_proj": row()},  # GPT-2
     {  # ViT, DINOv2
         **dict.fromkeys(("*.q_proj", "*.k_proj", "*.v_proj", "*.fc1"), column()),
         **dict.fromkeys(("*.o_proj", "*.fc2"), row()),
     },
-    {  # DistilBERT
-        **dict.fromkeys(("*.q_lin", "*.k_lin", "*.v_lin", "*.lin1"), column()),
-        **dict.fromkeys(("*.out_lin", "*.lin2"), row()),
-    },
-    {  # BERT, RoBERTa
-        **dict.fromkeys(("*.self.query", "*.self.key", "*.self.value", "*.intermediate.dense"), column()),
+    _DISTILBERT,
+    _BERT,
+    {  # ViT, in older versions of transformers
+        **dict.fromkeys(("*.query", "*.key", "*.value", "*.intermediate.dense"), column()),
         "*.output.dense": row(),
+        "*.attention.attention": _HEADS,
     },
 )
+# There, these layers take the number of heads from their attributes, and not from the shape of a tensor.
+_IN_TRANSFORMERS_4 = ({**_DISTILBERT, "*.attention": divided("n_heads", "dim")}, {**_BERT, "*.self": _HEADS})
 
 
 def placements_of(model: Any) -> Mapping[str, Any]:
     """The model's `tp_plan`, or else the placements whose layers it has; `distribute` verifies either."""
     if model.tp_plan:
-        return {**model.tp_plan}
+        return tp_plan_of(model)
     names = [name for name, _ in model.named_modules()]
-    for placements in _WITHOUT_PLAN:
+    known = _WITHOUT_PLAN
+    if has_transformers_4():
+        known = _IN_TRANSFORMERS_4 + known
+    for placements in known:
         if all(any(fnmatchcase(name, pattern) for name in names) for pattern in placements):
             return placements
     return {}

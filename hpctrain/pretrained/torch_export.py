@@ -21,7 +21,7 @@ from hpctrain.checkpoint.reader import Checkpoint
 from hpctrain.checkpoint.tensor_file import encode_tensors
 from hpctrain.errors import CheckpointError, InputError
 from hpctrain.job.record import read_record
-from hpctrain.pretrained.hub import quiet
+from hpctrain.pretrained.hub import has_transformers_4, quiet
 from hpctrain.pretrained.torch_lazy_tensor import LazyTensor, Recent, values_of
 from hpctrain.pretrained.torch_task import Classifier
 from hpctrain.run_dir.moved_paths import with_present_paths
@@ -57,9 +57,6 @@ def export_pretrained(checkpoint: Checkpoint, folder: Path, *, adapter: bool, em
 @returning_freed_memory()
 def _save_merged(model: Any, folder: Path) -> None:
     """Like `merge_and_unload` and `save_pretrained`, which need all weights in memory."""
-    from transformers.core_model_loading import revert_weight_conversion
-    from transformers.modeling_utils import remove_tied_weights_from_state_dict
-
     adapters: Mapping[torch.Tensor, list[Any]] = defaultdict(list)
     if hasattr(model, "peft_type"):
         for layer in model.modules():
@@ -73,19 +70,32 @@ def _save_merged(model: Any, folder: Path) -> None:
         values = deferred_values(weights) if is_deferred(weights) else weights.detach()
         return sum((layer.get_delta_weight("default") for layer in adapters[weights]), values)
 
-    names = remove_tied_weights_from_state_dict(model.state_dict(), model).keys() - (
-        model._keys_to_ignore_on_save or ()
-    )
+    names = _untied_names(model).difference(model._keys_to_ignore_on_save or ())
     lazy: dict[str, torch.Tensor] = {
         name: LazyTensor.of(weights.shape, weights.dtype, partial(merged, weights))
         for name, weights in model.state_dict(keep_vars=True).items()
         if name in names
     }
     model.save_pretrained(folder, state_dict={})
+    if not has_transformers_4():  # whose models have their weights as the files have them
+        from transformers.core_model_loading import revert_weight_conversion
+
+        lazy = revert_weight_conversion(model, lazy)
     recent: Recent = {}
-    arrays = {name: _LazyValues(tensor, recent) for name, tensor in revert_weight_conversion(model, lazy).items()}
+    arrays = {name: _LazyValues(tensor, recent) for name, tensor in lazy.items()}
     with (folder / "model.safetensors").open("wb") as file:
         file.writelines(encode_tensors(arrays))
+
+
+def _untied_names(model: Any) -> set[str]:
+    """The keys of the model's `state_dict`, with only one for each tied weight."""
+    if has_transformers_4():
+        every_name = dict(model.named_parameters(remove_duplicate=False)).keys()
+        repeated = every_name - dict(model.named_parameters()).keys()
+        return set(model.state_dict()) - repeated
+    from transformers.modeling_utils import remove_tied_weights_from_state_dict
+
+    return set(remove_tied_weights_from_state_dict(model.state_dict(), model))
 
 
 class _LazyValues:

@@ -19,7 +19,14 @@ from hpctrain.data.sources.names import not_among, shown
 from hpctrain.errors import DataError, ModelError, SettingsError
 from hpctrain.job.settings import Data, Model
 from hpctrain.layout.rank_group import RankGroup
-from hpctrain.pretrained.hub import check_installed, commit_of, loading, model_folder, revision_to_load
+from hpctrain.pretrained.hub import (
+    check_installed,
+    commit_of,
+    has_transformers_4,
+    loading,
+    model_folder,
+    revision_to_load,
+)
 from hpctrain.pretrained.placements import known_placements, placements_of
 from hpctrain.pretrained.torch_weights import load_unread
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase
@@ -76,6 +83,8 @@ class PretrainedTask(Task):
             raise ModelError(f"{self._name} is a {config.model_type}, which has no {self.auto_class}: check task.kind")
         if getattr(config, "quantization_config", None):
             raise ModelError(f"{self._name} is quantised: name a model with weights of 16 or 32 bits")
+        if has_transformers_4():
+            _check_rotary_positions(config.get_text_config(), self._name)
         # torch's attention draws its own dropout, which would depend on the mesh.
         changes: dict[str, Any] = {**dict.fromkeys(_ATTENTION_DROPOUT, 0.0), "use_cache": False}
         if getattr(config, "activation_function", "") == "gelu_new":
@@ -198,6 +207,14 @@ class PretrainedTask(Task):
         else:
             rows = hold_out(len(train), fraction, seed)
         return Subset(train, rows[0]), Subset(test, rows[1])  # type: ignore[arg-type]
+
+
+def _check_rotary_positions(config: Any, name: str) -> None:
+    """Raise ModelError for a config of transformers 5 that version 4 would silently read as another model."""
+    stored = getattr(config, "rope_parameters", None) or {}
+    used = {"rope_type": "default", **vars(config), **(getattr(config, "rope_scaling", None) or {})}
+    if any(used.get(key) != value for key, value in stored.items()):
+        raise ModelError(f'{name} has rope_parameters, which transformers 4 ignores: pip install "transformers>=5"')
 
 
 class Classifier(PretrainedTask):

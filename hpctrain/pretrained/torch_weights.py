@@ -16,7 +16,7 @@ import torch
 
 from hpctrain.checkpoint.tensor_file import WeightFile
 from hpctrain.errors import CheckpointError, ModelError
-from hpctrain.pretrained.hub import weight_files
+from hpctrain.pretrained.hub import has_transformers_4, weight_files
 from hpctrain.pretrained.torch_lazy_tensor import ChangedInPlace, LazyTensor, values_of
 from hpctrain.torch_support import internals
 
@@ -51,7 +51,10 @@ def load_unread(auto: Any, config: Any, folder: Path) -> tuple[Any, Unread, set[
     except ChangedInPlace:
         torch.set_rng_state(generator)
         model, report = kind.from_pretrained(folder, use_safetensors=True, **options)
-    return model, _replace_lazy(model), {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
+    mismatched = report["mismatched_keys"]
+    if not has_transformers_4():
+        mismatched = [name for name, *_shapes in mismatched]
+    return model, _replace_lazy(model), {*report["missing_keys"], *mismatched}
 
 
 def _replace_lazy(model: Any) -> Unread:

@@ -41,7 +41,8 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
         model = hf.ResNetForImageClassification(hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 16], depths=[1, 1]))
     model.save_pretrained(folder, max_shard_size="100KB" if kind == "llama" else "1GB")
     if kind in ("vit", "resnet"):
-        hf.ViTImageProcessorPil(size={"height": 16, "width": 16}).save_pretrained(folder)
+        processor = getattr(hf, "ViTImageProcessorPil", None) or hf.ViTImageProcessor  # its name in transformers 4
+        processor(size={"height": 16, "width": 16}).save_pretrained(folder)
         return folder
     from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
@@ -49,7 +50,11 @@ def save_model(folder: Path, kind: str, **options: Any) -> Path:
     backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     backend.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 1)])
     tokenizer = hf.PreTrainedTokenizerFast(
-        tokenizer_object=backend, bos_token="<s>", eos_token="</s>", pad_token="<pad>" if kind == "bert" else None
+        tokenizer_object=backend,
+        bos_token="<s>",
+        eos_token="</s>",
+        pad_token="<pad>" if kind == "bert" else None,
+        model_input_names=["input_ids", "attention_mask"],  # transformers 4 adds token types, which GPT-2 would embed
     )
     tokenizer.add_tokens(["<end>"], special_tokens=True)
     tokenizer.chat_template = TEMPLATE if kind == "llama" else None

@@ -15,6 +15,7 @@ from hpctrain import encrypt, load_job
 from hpctrain.errors import DataError, InputError, SettingsError
 from hpctrain.job.record import JobRecord
 from hpctrain.launch.user_key import keyring_of
+from hpctrain.pretrained.hub import has_transformers_4
 from hpctrain.run_dir.moved_paths import with_present_paths
 from hpctrain.security.cipher import MAGIC
 from hpctrain.torch_support.tracing.torch_deferred_init import materialize
@@ -97,6 +98,18 @@ def test_weights_are_read_on_request_and_give_the_loss_of_transformers(task_of, 
     expected = reference(padded.where(padded >= 0, ~padded), labels=padded.where(padded >= 0, -100)).loss
     found, wanted = (torch.autograd.grad(x, [*of.parameters()]) for x, of in ((loss, model), (expected, reference)))
     torch.testing.assert_close((loss, found), (expected, wanted))
+
+
+def test_rotary_positions_of_transformers_5_are_used_or_refused(task_of, models, tmp_path):
+    file = shutil.copytree(models["llama"], tmp_path / "model") / "config.json"
+    rotary = {"rope_type": "default", "rope_theta": 16.0}
+    file.write_text(json.dumps({**json.loads(file.read_text()), "rope_parameters": rotary}))
+    if has_transformers_4():
+        with pytest.raises(InputError, match="rope_parameters, which transformers 4 ignores"):
+            task_of(file.parent, [{"text": "w1"}])
+    else:
+        model = task_of(file.parent, [{"text": "w1"}]).model()
+        assert model.model.rotary_emb.inv_freq.tolist() == [1, 0.5, 0.25, 0.125]
 
 
 def test_classes_of_texts_and_what_lora_trains(task_of):
