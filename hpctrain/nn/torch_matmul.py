@@ -18,6 +18,7 @@ import torch
 
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 
 PROFILED = "numpy.matmul "
 """The name of NumPy's products in a profile of torch, before their sizes."""
@@ -70,7 +71,7 @@ class Linear(torch.nn.Linear):
 class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
-        ctx.save_for_backward(x, weight)
+        ctx.save_for_backward(x, safe_to_save(weight))
         return linear(x, weight, bias)
 
     @staticmethod

@@ -30,6 +30,7 @@ from hpctrain.privacy.torch_noise import add_noise, sketch
 from hpctrain.privacy.torch_other_batches import OtherBatches, rounding_of
 from hpctrain.torch_support.torch_autograd import refuse_second_derivative
 from hpctrain.torch_support.torch_layer_kinds import BatchNormBase, DropoutBase, NormBase
+from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 
 LossOfBatch = Callable[[Batch], torch.Tensor]
 """Makes a forward pass, and returns the sum of the losses of its samples."""
@@ -134,6 +135,7 @@ class DpSgd:
                     )
                 self._nodes[weight] = get_gradient_edge(weight).node
                 self._handles.append(self._nodes[weight].register_prehook(partial(self._guard, name)))
+                self._handles += guard_prehooks([self._nodes[weight]], "privacy")
         return names
 
     def _guard(self, name: str, gradients: Sequence[torch.Tensor | None]) -> None:

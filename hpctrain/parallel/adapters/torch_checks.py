@@ -20,14 +20,11 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
 
     Raises EnvironmentProblem if it cannot train at all.
     """
-    remedy = 'load a module with 2.10 or newer, or pip install "torch>=2.10"'
+    remedy = 'load a module with 2.8 or newer, or pip install "torch>=2.8"'
     if torch.__version__ < "2.8.0a0" and not internals.has("storage_use_count"):  # CPU builds before 2.8
         raise EnvironmentProblem(f"torch {torch.__version__} is too old: {remedy}")
-    if torch.__version__ < "2.10.0a0":
-        warn(
-            f"torch {torch.__version__} loses the hooks of weights that an autograd.Function saves inside "
-            f"torch.utils.checkpoint, so gradients of such models can be wrong: {remedy}"
-        )
+    if torch.__version__ < "2.8.0a0":
+        warn(f"torch {torch.__version__} is not supported, and results can be wrong: {remedy}")
 
 
 def require_features(degrees: Mapping[str, int], *, shards_weights: bool, has_placements: bool = False) -> None:

@@ -18,6 +18,7 @@ from hpctrain.nn.torch_transformer import CausalAttention
 from hpctrain.parallel.domain.nn_attention import OwnHeads
 from hpctrain.parallel.domain.torch_slabs import with_borders
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 from hpctrain.torch_support.torch_part import unmarked
 
 
@@ -93,7 +94,7 @@ class _Convolution(torch.autograd.Function):
         if after is not None:
             output[:, :, -halo:] += _border(after, weight[:, :, -halo:])[:, :, :halo]
         ctx.axis = axis
-        ctx.save_for_backward(x, weight, before, after)
+        ctx.save_for_backward(x, safe_to_save(weight), before, after)
         return output
 
     @staticmethod

@@ -25,6 +25,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_matmul import Linear, add_matmul, linear, linear_backward
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import is_ordinary_backward, is_transformed, refuse_second_derivative
+from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 from hpctrain.torch_support.torch_part import TensorPart, plain, unmarked
 
 Gradients = tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
@@ -154,7 +155,7 @@ class _Call(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, owner: WeightGradients, layer: Any, x: torch.Tensor, *parameters: Any) -> torch.Tensor:
-        ctx.save_for_backward(x, parameters[0])
+        ctx.save_for_backward(x, safe_to_save(parameters[0]))
         ctx.given = owner, layer, parameters
         if isinstance(layer, torch.nn.Linear):
             return linear(x, layer.weight, layer.bias)

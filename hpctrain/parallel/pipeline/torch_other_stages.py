@@ -20,6 +20,7 @@ from weakref import ref
 import torch
 
 from hpctrain.errors import LOCAL_PARTS_ADVICE, ModelError
+from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_part import TensorPart, name_of, plain
 from hpctrain.torch_support.tracing.torch_deferred_init import leave_without_memory
 from hpctrain.torch_support.tracing.torch_init_recorder import exchange
@@ -88,6 +89,9 @@ class OfOtherStage(TensorPart):
 
     def describe(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """A result seems to be on the device that it would be on."""
+        if name_of(func) == "grad=":
+            assign_gradient(self, args[1])
+            return None
         return self.real_device if name_of(func) == "device" else super().describe(func, args, kwargs)
 
     def compute(self, func: Function, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:

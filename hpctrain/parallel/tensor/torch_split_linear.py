@@ -15,6 +15,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.nn.torch_matmul import linear, matmul
 from hpctrain.nn.torch_operator import apply_operator, apply_transposed
 from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
+from hpctrain.torch_support.torch_lost_hooks import safe_to_save
 from hpctrain.torch_support.torch_part import unmarked
 
 CONVOLUTIONS = (torch.nn.Conv1d, torch.nn.Conv2d, torch.nn.Conv3d)
@@ -138,7 +139,7 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor, before: Operator) -> torch.Tensor:
-        ctx.save_for_backward(x, weight)
+        ctx.save_for_backward(x, safe_to_save(weight))
         ctx.before = before
         return linear(before.forward(x.detach()), weight, None)
 

@@ -118,6 +118,9 @@ def record_pass(
             if losses:
                 found = torch.autograd.grad(losses, [*leaves, *named.values()], allow_unused=True)
                 seen.input_gradients = found[: len(leaves)]
+                for name, gradient in zip(named, found[len(leaves) :], strict=True):
+                    if gradient is not None and name not in kept:  # see torch_lost_hooks.py
+                        take(name, gradient)
             seen.gradients = {name: kept[name] for name in named if name in kept}
             seen.buffers = {name: buffer.detach().clone() for name, buffer in model.named_buffers()}
     except ModelError:

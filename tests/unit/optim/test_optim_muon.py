@@ -57,6 +57,7 @@ def test_what_is_no_matrix_is_updated_by_adamw() -> None:
     assert not np.allclose(muon["wide"], adamw["wide"], rtol=0.01)
 
 
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch 2.8 has no Muon to compare with")
 def test_matrices_follow_torchs_muon() -> None:
     """Which computes in bfloat16, and makes its running mean alike."""
     values = random_arrays(0, "float32")

@@ -18,6 +18,7 @@ from hpctrain.parallel.adapters.torch_parameters import ParameterPlace, in_own_s
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 from hpctrain.torch_support import internals
+from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 
 _MOST_NAMES = 8  # maximum number of names in one warning
 
@@ -222,7 +223,7 @@ class GradientsAddedToMeans(GradientsInBuffers):
             if (call := set_aside()) is not None:
                 call()
 
-        return [node.register_prehook(before) for node in nodes]
+        return [node.register_prehook(before) for node in nodes] + guard_prehooks(nodes, "16-bit precision")
 
     def _set_aside(self) -> None:
         """In the first call after an average: store the means, with changes by the user, and set `p.grad` to 0."""

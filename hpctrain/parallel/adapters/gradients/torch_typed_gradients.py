@@ -37,7 +37,9 @@ from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.plan import Plan
 from hpctrain.torch_support import internals, patches
 from hpctrain.torch_support.torch_constructors import watch_constructors
+from hpctrain.torch_support.torch_grad_dtype import assign_gradient
 from hpctrain.torch_support.torch_grad_scaler import create_scales_on_demand
+from hpctrain.torch_support.torch_lost_hooks import guard_prehooks
 from hpctrain.torch_support.torch_part import plain
 
 if TYPE_CHECKING:
@@ -163,7 +165,8 @@ class TypedGradients:
             # Every stage that has a tied weight computes the whole gradient of a penalty on it.
             return (torch.zeros_like(gradients[0]),) if entry in typed._tied else None
 
-        return [node.register_prehook(partial(before, number)) for number, node in enumerate(nodes)]
+        handles = [node.register_prehook(partial(before, number)) for number, node in enumerate(nodes)]
+        return handles + guard_prehooks(nodes, "a sharded or split model, or read_gradients=False,")
 
     @property
     def has_earlier(self) -> bool:
@@ -266,7 +269,7 @@ class TypedGradients:
                     entry.parameter.grad = None
                     entry.let_go()
                 elif entry.has_gradient and entry.shown is None and entry.parameter.grad is None:
-                    entry.parameter.grad = self._new(entry)
+                    assign_gradient(entry.parameter, self._new(entry))
 
     def _new(self, entry: _Entry) -> GradientPart:
         source = GradientValues(entry.layout, weakref.ref(self._local or self))
@@ -277,7 +280,8 @@ class TypedGradients:
         """Exchange the gradients that the loop sees and those of autograd."""
         with plain():
             for entry in self._entries:
-                entry.parameter.grad, entry.hidden = entry.hidden, entry.parameter.grad
+                gradient, entry.hidden = entry.hidden, entry.parameter.grad
+                assign_gradient(entry.parameter, gradient)
         self.is_shown = not self.is_shown
 
     def _seen(self) -> list[tuple[_Entry, torch.Tensor | None]]:
@@ -369,7 +373,7 @@ class TypedGradients:
             for entry in self._entries:
                 is_possible = entry in self._computed if are_known else entry.parameter.requires_grad
                 if entry.shown is None and (entry.has_gradient or is_possible):
-                    entry.parameter.grad = self._new(entry)
+                    assign_gradient(entry.parameter, self._new(entry))
         self._computed.clear()
         if self._local and are_known and self._synchronizer.is_sending and not self._is_on_servers:
             self.average()  # so that one rank can read its gradients alone
