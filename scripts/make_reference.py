@@ -215,7 +215,7 @@ def torch() -> Iterator[str]:
 
 
 def _dotted(*paths: str) -> str:
-    return ", ".join(f"`{path.replace(':', '.')}`" for path in paths)
+    return ", ".join(f"`{path.replace(':', '.').removeprefix('hpctrain.')}`" for path in paths)
 
 
 PAGES: Mapping[str, Callable[[], Iterator[str]]] = {

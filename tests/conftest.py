@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 from hypothesis import settings
@@ -28,14 +30,16 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of a test that is marked `one_quick_case`, all cases but the last are slow."""
-    seen = set()
-    for item in reversed(items):
-        if item.get_closest_marker("one_quick_case") and not item.get_closest_marker("slow"):
-            test = item.nodeid.partition("[")[0]
-            if test in seen:
-                item.add_marker(pytest.mark.slow)
-            seen.add(test)
+    """With `quick_cases(n)`, all cases of a test are slow but n: the last, and others that their names choose."""
+    by_test = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("quick_cases") and not item.get_closest_marker("slow"):
+            by_test[item.nodeid.partition("[")[0]].append(item)
+    for *others, last in by_test.values():
+        (num_quick,) = last.get_closest_marker("quick_cases").args
+        others.sort(key=lambda item: crc32(item.name.encode()))
+        for item in others[num_quick - 1 :]:
+            item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture(scope="session")

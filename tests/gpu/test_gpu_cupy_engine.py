@@ -19,6 +19,7 @@ COMMON = "training.dtype=float64 training.max_steps=5 training.batch_size=8 trai
 TEXT = "model.layers=1 model.width=16 data.context=8 data.test_fraction=0"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "settings",
     [

@@ -35,6 +35,7 @@ def on_ranks(ranks: int, *command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_ranks_share_a_gpu(library: Any, ranks: int) -> None:
     said = on_ranks(ranks, str(Path(__file__).with_name("share_a_gpu.py")), library.name)

@@ -47,6 +47,7 @@ def test_a_torch_rank_takes_the_gpu_and_learns_the_same(torch_library: Any, tmp_
     assert on_gpu["final"]["test_loss"] == pytest.approx(on_cpu["final"]["test_loss"], rel=1e-2)
 
 
+@pytest.mark.slow
 def test_the_cupy_engine_is_the_numpy_engine(cupy_library: Any, tmp_path: Path) -> None:
     settings = ["training.dtype=float64"]
     on_gpu = train(tmp_path / "cupy", "model.engine=cupy", *settings)

@@ -83,7 +83,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("parallel", alike, max_examples=10 if config.getoption("--share") == "quick" else 25)
     settings.load_profile("parallel")
     config.addinivalue_line("markers", "needs_mpi: a parallel test of MPI itself; left out of local ranks")
-    config.addinivalue_line("markers", "whole_launch: a parallel test that joins the others itself; see --all-worlds")
+    config.addinivalue_line("markers", "whole_launch: a parallel test that runs only on all ranks; see --all-worlds")
     config.addinivalue_line("markers", "most_ranks(n): a parallel test that is left out of larger worlds")
     config.stash[STDERR] = os.dup(2)
     world = join()

@@ -10,7 +10,7 @@ from zlib import crc32
 from support.pairs import covering, pairs_of
 
 LARGEST_WORLD = 4
-_USUAL_SIZES = 2, 2, 2, 2, 2, 3, 3, 4  # on two cores, more ranks take much longer
+_QUICK_SIZES = 2, 2, 2, 2, 2, 3, 3, 4  # on two cores, more ranks take much longer
 
 
 class Place(NamedTuple):
@@ -36,7 +36,8 @@ class Case(NamedTuple):
     @property
     def usual_place(self):
         several = [place for place in self.places if place.has_mpi and place.size > 1] or self.places
-        size = _USUAL_SIZES[self.number // 8 % len(_USUAL_SIZES)]
+        sizes = (2, 3, 4) if self.is_slow else _QUICK_SIZES
+        size = sizes[self.number // 8 % len(sizes)]
         return min(several, key=lambda place: abs(place.size - size))
 
 

@@ -38,6 +38,7 @@ def test_a_failure_on_one_rank_ends_the_world(run_parallel: Callable) -> None:
     assert "rank one is unhappy" in done.stderr
 
 
+@pytest.mark.slow
 def test_one_launch_has_all_smaller_worlds(run_parallel: Callable) -> None:
     source = "def test_it(group):\n    print('ranks:', group.comm.gather_objects(group.rank))"
     done = run_parallel(source, "--all-worlds", "-rP")
@@ -46,7 +47,7 @@ def test_one_launch_has_all_smaller_worlds(run_parallel: Callable) -> None:
     assert "2 passed" in done.stdout
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("options", [["--with-mpi"], []])
 def test_the_marker_of_pytest_mpi_selects_worlds(run_parallel, options):
     marked = "@pytest.mark.mpi(min_size={0})\ndef test_{0}(group):\n    assert group.size >= {0}\n"
@@ -74,7 +75,7 @@ def test_a_launch_of_other_sizes_works_too(launch: Callable, ranks: int) -> None
     assert len(re.findall(r"\d+ passed", done.stdout)) == 1
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("source", "complaint"),
     [

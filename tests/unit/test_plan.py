@@ -76,6 +76,7 @@ def test_what_is_asked_may_be_data_parallel(capsys: pytest.CaptureFixture[str]) 
     assert "Plain data parallel" not in str(rows)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("kind", "gradients"),
     [

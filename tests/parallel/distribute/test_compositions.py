@@ -33,6 +33,7 @@ def cross_section(num_ranks: int) -> Iterator[Cell]:
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.whole_launch  # two axes need four ranks
 def test_every_mesh_trains_as_one_process(world: World, text: Path, serial: Trained) -> None:
     for cell in cross_section(world.group.size):
         assert compare(world, text, serial, cell) < ROUNDING, cell

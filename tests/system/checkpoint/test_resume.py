@@ -78,6 +78,7 @@ def test_a_killed_run_goes_on_and_ends_as_if_nothing_had_been(
     assert kept == ["step-00000184", "step-00000230"]
 
 
+@pytest.mark.slow
 def test_a_damaged_newest_checkpoint_is_told_and_the_one_before_is_used(launch: Callable, tmp_path: Path) -> None:
     settings = ("model.engine=numpy", "schedule.name=constant")
     assert train(launch, tmp_path, *settings, "training.max_steps=10").returncode == 0

@@ -57,6 +57,7 @@ def rows(stdout: str) -> list[list[str]]:
     return [line.split() for line in stdout.splitlines() if line and not line.startswith("#")]
 
 
+@pytest.mark.slow
 def test_columns_file_plot_and_a_job_that_goes_by_it(launch: Launch, python: dict[str, str], tmp_path: Path) -> None:
     out, plot = tmp_path / "tuning.json", tmp_path / "crossover.png"
     done = launch(*BENCH, *QUICK, "--sizes", "4,64K", "--out", str(out), "--plot", str(plot), ranks=2, env=python)
@@ -153,7 +154,7 @@ def test_a_job_and_a_script_go_by_a_file(launch: Launch, python: dict[str, str],
     assert launch(*train, ranks=2, env=python).returncode == 0
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("way", ["setting", "argument", "variable", "grade"])
 def test_a_file_that_cannot_be_used_ends_all_ranks_with_one_message(
     launch: Launch, python: dict[str, str], tmp_path: Path, way: str

@@ -40,7 +40,7 @@ def test_without_the_variables_that_root_needs(launch: Launch, python: dict[str,
     assert "warning  mpirun         mpirun refuses to run as root: set OMPI_ALLOW_RUN_AS_ROOT=1 and" in done.stdout
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_under_mpirun_one_report_for_all_ranks(launch: Launch, python: dict[str, str], ranks: int) -> None:
     done = launch(sys.executable, "-m", "hpctrain.doctor", ranks=ranks, env=python)

@@ -75,6 +75,7 @@ def test_a_study_runs_as_slurm_jobs(
     assert "speed-up" in (tmp_path / "study" / "report.md").read_text().lower()
 
 
+@pytest.mark.slow
 def test_a_study_of_a_script(launch: Callable[..., Finished], repository: Path, tmp_path: Path) -> None:
     script = (str(repository / "tests" / "support" / "programs" / "rain.py"), "--lr", "0.1", ":", "a b")
     options = ("--ranks", "1,2", "--repeats", "1", "--steps", "12", "--out", str(tmp_path / "study"))

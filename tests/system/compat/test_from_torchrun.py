@@ -43,7 +43,7 @@ def test_the_loop_under_torchrun(launch: Callable, repository: Path, theirs: Pat
     assert max(losses) - min(losses) < 1e-5 * losses[0]
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("ends", "told"),
     [

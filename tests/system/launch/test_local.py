@@ -48,8 +48,8 @@ def training(start: Callable, no_mpi: dict[str, str], tmp_path: Path) -> Launche
     return running
 
 
-@pytest.mark.one_quick_case
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.slow), 4])
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("ranks", [1, 4, 2])
 def test_the_same_bits_as_with_mpi(launch: Callable, no_mpi: dict[str, str], tmp_path: Path, ranks: int) -> None:
     settings = (*SHORT, "comm.algorithm=ring")
     local = launch(
@@ -99,7 +99,7 @@ def test_ranks_do_not_outlive_their_launcher(training: Launched) -> None:
     wait_for(lambda: all(state(pid) in "XZ" for pid in pids), seconds=10)
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["SIGUSR1", "SIGTERM", "SIGINT"])
 def test_asked_to_stop_it_can_be_resumed(
     training: Launched, launch: Callable, no_mpi: dict[str, str], tmp_path: Path, name: str
@@ -131,7 +131,7 @@ def test_the_parent_only_waits_and_ctrl_z_stops_all_and_fg_goes_on(training: Lau
     assert training.finish(timeout=30).returncode == 75
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("override", "words"),
     [
@@ -186,7 +186,7 @@ def script(launch: Callable, no_mpi: dict[str, str], tmp_path: Path) -> Callable
     return run
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", ["python -m hpctrain.local", "python -m hpctrain local"])
 @pytest.mark.parametrize("what", ["{path}/loop.py", "-m loop"])
 def test_somebodys_own_script(script: Callable, tmp_path: Path, how: str, what: str) -> None:

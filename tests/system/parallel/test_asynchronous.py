@@ -78,6 +78,7 @@ def test_a_rank_that_is_suspended_holds_up_nobody_and_catches_up(
     assert sum(staleness["histogram"]) >= 2 * steps
 
 
+@pytest.mark.slow
 def test_others_wait_for_a_suspended_rank_where_staleness_is_bounded_and_go_on(start: Callable, tmp_path: Path) -> None:
     """They come as far ahead of it as they may, and no farther, and say for whom they wait; here without MPI."""
     steps, bound = 100, 3

@@ -24,6 +24,7 @@ def test_what_a_run_writes_down(train_all: Callable, tmp_path: Path) -> None:
     assert [record["consensus_distance"] > 0 for record in records if "test_loss" in record] == [True]
 
 
+@pytest.mark.slow
 def test_a_matrix_with_which_ranks_never_agree_is_refused(launch: Callable, tmp_path: Path) -> None:
     (tmp_path / "weights.txt").write_text("1 0 0\n0 1 0\n0 0 1\n")
     settings = (f"run.dir={tmp_path}/run", f"parallel.mixing_matrix={tmp_path}/weights.txt")

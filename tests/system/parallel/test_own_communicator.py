@@ -127,7 +127,7 @@ assert found[0] == 1
 """
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH", "none"])
 def test_a_message_left_in_a_closed_group_does_not_reach_the_next(
     launch: Callable, mpich_venv: Path, tmp_path: Path, library: str

@@ -55,7 +55,7 @@ def failing(launch: Callable, tmp_path: Path) -> Callable[..., Finished]:
     return failing
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("rank", "more"), [(0, ()), (2, STAGES)], ids=["replicas", "stages"])
 def test_an_exception_on_one_rank_ends_all(failing: Callable, tmp_path: Path, rank: int, more: tuple[str, ...]) -> None:
     """In stages, in the third micro-batch of the first step."""
@@ -81,6 +81,7 @@ def test_a_loss_that_is_not_a_number_stops_the_job_and_names_the_culprit(failing
     assert (tmp_path / "run" / "curves.png").exists()
 
 
+@pytest.mark.slow
 def test_or_the_step_is_skipped(failing: Callable, tmp_path: Path) -> None:
     done = failing("nan", 1, "training.max_steps=6", "training.on_nan=skip", "run.curves=false")
     assert done.returncode == 0
@@ -91,6 +92,7 @@ def test_or_the_step_is_skipped(failing: Callable, tmp_path: Path) -> None:
     assert 0 < summary["final"]["train_loss"] < 3
 
 
+@pytest.mark.slow
 def test_bad_samples_are_named(launch: Callable, tmp_path: Path) -> None:
     """One sample is so large that the loss overflows."""
     rows = [f"{index % 7},{index % 5},{index % 3}.5" for index in range(60)]
@@ -104,7 +106,7 @@ def test_bad_samples_are_named(launch: Callable, tmp_path: Path) -> None:
     assert "RuntimeWarning" not in done.stderr  # of NumPy, by each rank
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("more", [(), STAGES], ids=["replicas", "stages"])
 def test_a_killed_rank_ends_the_others(start: Callable, tmp_path: Path, more: tuple[str, ...]) -> None:
     running = start("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *JOB, *more, ranks=3)

@@ -106,7 +106,7 @@ def ended_with(done: Finished, *lines: str, woken: bool = False) -> None:
     assert woken or "went on" not in done.stdout
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("launcher", "odd"), [("mpirun", 0), ("local", 1), pytest.param("mpirun", 2, marks=pytest.mark.slow)]
 )
@@ -123,7 +123,7 @@ def test_an_endless_loop_is_named_with_its_line(run: Callable[..., Finished], la
     )
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("launcher", "how", "odd"), [("mpirun", "stopped", 0), ("local", "stopped", 1), ("mpirun", "held", 2)]
 )
@@ -137,7 +137,7 @@ def test_a_rank_that_does_not_answer_is_named(run: Callable[..., Finished], laun
     )
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("how", "call"),
     [
@@ -151,7 +151,7 @@ def test_ranks_in_different_calls_stand_side_by_side(run: Callable[..., Finished
     ended_with(done, rf"  ranks 0, 2: in {CALL}, since {TIME}", rf"  rank 1: in {other}, since {TIME}")
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("launcher", ["mpirun", "local"])
 def test_where_calls_are_checked_nobody_waits(run: Callable[..., Finished], launcher: str) -> None:
     done = run(launcher, "checked", "1", "stop")
@@ -170,7 +170,7 @@ def test_a_rank_that_ends_while_others_wait_is_named(run: Callable[..., Finished
     assert re.search("  rank 0: ended$|waits for rank 0", done.stderr, re.MULTILINE)
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("how", "reason"),
     [("asynchronous", r"Rank 1 is in wait for all_reduce .* instead: all ranks must"), ("ended", "Rank 1 has ended")],

@@ -59,7 +59,7 @@ def test_bad_input_is_not_retried(launch, tmp_path, launcher):
     assert len([*tmp_path.glob("launch-*")]) == 2
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("options", "fault", "restarts", "why"),
     [((), "kill@0!", 2, "after 3 starts without progress"), (("--restarts", "1"), "kill@9!", 1, "--restarts is 1")],

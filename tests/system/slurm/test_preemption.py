@@ -24,6 +24,7 @@ from hpctrain.launch.slurm.site import Site
 
 SECONDS = 700.0  # for all jobs together on a very busy machine, or one message of Slurm's lost; else 100 will do
 LAUNCHERS = ("mpirun", "srun-pmi2", "srun-pmix")
+CASES = ["mpirun", *(pytest.param(name, marks=pytest.mark.slow) for name in LAUNCHERS[1:])]
 STEPS = 20
 # One thread: those of eight hosts that share a few cores would wait for each other.
 SETTINGS = (
@@ -120,9 +121,16 @@ def work(mpich_venv: Path, environment: Callable, repository: Path, tmp_path_fac
 
 @pytest.fixture(scope="module")
 def jobs(
-    hosts: None, start_cluster: Callable, environment: Callable, repository: Path, work: Path
+    hosts: None,
+    start_cluster: Callable,
+    environment: Callable,
+    repository: Path,
+    work: Path,
+    request: pytest.FixtureRequest,
 ) -> Iterator[dict[str, Job]]:
-    """All jobs by name, when all are over."""
+    """The jobs by name, when all are over. Those of slow tests run only if such a test does."""
+    has_slow = any(item.path == request.path and item.get_closest_marker("slow") for item in request.session.items)
+    launchers = LAUNCHERS if has_slow else LAUNCHERS[:1]
     with start_cluster(len(HOSTS)) as folder:
         env = environment(Path(sys.prefix), {"SLURM_CONF": f"{folder}/slurm.conf"})
         cluster = Cluster(folder, repository / "slurm" / "test_cluster", env, work)
@@ -136,7 +144,7 @@ def jobs(
         one_node = ("--nodes=1", "--ntasks-per-node=2")  # where gradients are summed otherwise, to the last bits
         found["whole alone"] = submit("whole-alone", {"node3"}, *one_node)
         alone = found["alone"] = submit("alone", ALONE, *one_node, moments=STEP_10)
-        for launcher in LAUNCHERS:
+        for launcher in launchers:
             of = {"launcher": launcher}
             found[f"whole {launcher}"] = submit(f"whole-{launcher}", USUAL, **of)
             moments = "0:start 0:step-00000005 1:step-00000010 2:summary.json"
@@ -145,17 +153,18 @@ def jobs(
             found[f"preempted {launcher}"] = submit(f"preempted-{launcher}", TAKEN, **of, moments=STEP_10)
             stories[is_stopped_three_times(found[f"stopped {launcher}"])] = [found[f"stopped {launcher}"]]
         found["fewer"] = submit("fewer", SPARE, "--nodelist=node3,node4", moments=STEP_10)
-        found["too few"] = submit("too-few", SPARE, launcher="all-srun-pmi2", moments=STEP_10)
         limit = ("--time=2", "--signal=B:USR1@90")
         found["limited"] = submit("limited", USUAL, *limit, moments=STEP_10)
-        (work / "array").mkdir()
-        array = submit("array", USUAL, "--array=0-2", "--output=array/%a.log", moments=STEP_10)
-        elements = [Job(cluster, f"{array.number}_{number}", array.run_dir / str(number)) for number in range(3)]
-        found |= {f"element {number}": job for number, job in enumerate(elements)}
-
-        lost = [found[f"lost {launcher}"] for launcher in LAUNCHERS] + [found["fewer"], found["too few"]]
-        preempted = [found[f"preempted {launcher}"] for launcher in LAUNCHERS]
-        stories[one_element_is_stopped(elements)] = elements
+        lost = [found[f"lost {launcher}"] for launcher in launchers] + [found["fewer"]]
+        preempted = [found[f"preempted {launcher}"] for launcher in launchers]
+        if has_slow:
+            found["too few"] = submit("too-few", SPARE, launcher="all-srun-pmi2", moments=STEP_10)
+            lost.append(found["too few"])
+            (work / "array").mkdir()
+            array = submit("array", USUAL, "--array=0-2", "--output=array/%a.log", moments=STEP_10)
+            elements = [Job(cluster, f"{array.number}_{number}", array.run_dir / str(number)) for number in range(3)]
+            found |= {f"element {number}": job for number, job in enumerate(elements)}
+            stories[one_element_is_stopped(elements)] = elements
         stories[lose_hosts(lost, alone)] = [*lost, alone]
         stories[are_preempted(preempted)] = preempted
         tell(cluster, stories, list(found.values()), SECONDS)
@@ -175,7 +184,7 @@ def assert_as_if_nothing_had_been(job: Job, whole: Job) -> None:
     assert [line[0] for line in job.curves if line[2] is not None] == list(range(1, STEPS + 1))
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("launcher", CASES)
 def test_a_job_that_is_stopped_at_bad_moments(jobs: dict[str, Job], launcher: str) -> None:
     job = jobs[f"stopped {launcher}"]
     assert_as_if_nothing_had_been(job, jobs[f"whole {launcher}"])
@@ -190,7 +199,7 @@ def test_a_job_that_is_stopped_at_bad_moments(jobs: dict[str, Job], launcher: st
     assert jobs[f"whole {launcher}"].num_restarts == 0
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("launcher", CASES)
 def test_a_job_whose_nodes_are_taken_away(jobs: dict[str, Job], launcher: str) -> None:
     """Ranks of srun are told, and save. Those of mpirun end with its daemons, which are told as well."""
     job = jobs[f"preempted {launcher}"]
@@ -200,7 +209,7 @@ def test_a_job_whose_nodes_are_taken_away(jobs: dict[str, Job], launcher: str) -
     assert step in ([5, 10, 11] if launcher == "mpirun" else [11])
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("launcher", CASES)
 def test_a_job_that_loses_a_node_goes_on_with_its_spare(jobs: dict[str, Job], launcher: str) -> None:
     job = jobs[f"lost {launcher}"]
     assert_as_if_nothing_had_been(job, jobs[f"whole {launcher}"])
@@ -215,6 +224,7 @@ def test_without_a_spare_it_goes_on_with_fewer_ranks(jobs: dict[str, Job]) -> No
     assert job.summary["final"] == pytest.approx(jobs["whole mpirun"].summary["final"], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_with_too_few_ranks_left_it_is_requeued(jobs: dict[str, Job]) -> None:
     job = jobs["too few"]
     assert_as_if_nothing_had_been(job, jobs["whole srun-pmi2"])
@@ -231,6 +241,7 @@ def test_a_job_that_comes_to_its_time_limit(jobs: dict[str, Job]) -> None:
     assert jobs["limited"].num_restarts >= 1
 
 
+@pytest.mark.slow
 def test_an_element_of_an_array_queues_up_again_alone(jobs: dict[str, Job]) -> None:
     elements = [jobs[f"element {number}"] for number in range(3)]
     for job in elements:

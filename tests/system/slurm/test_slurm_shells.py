@@ -67,6 +67,7 @@ def in_batch_script(launch: Callable, cluster: dict[str, str], folder: Path, com
     assert done.returncode == 0, (folder / "log").read_text()
 
 
+@pytest.mark.slow
 def test_a_shell_is_a_world_of_one_and_starts_ranks(launch: Callable, cluster: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "say.py").write_text(SAY_LAUNCHER)
     say = f"python {tmp_path}/say.py {tmp_path}"

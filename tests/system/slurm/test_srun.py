@@ -96,7 +96,7 @@ def test_a_batch_script_starts_mpirun(
     assert "\x1b" not in log
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("library", ["Open MPI", "MPICH"])
 def test_worlds_of_one_are_refused_with_the_way_out(
     run_step: Callable, request: pytest.FixtureRequest, is_mpi_wheel: bool, tmp_path: Path, library: str

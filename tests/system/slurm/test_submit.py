@@ -69,6 +69,7 @@ def test_a_job_that_is_followed_gives_its_exit_code(submit: Callable, tmp_path: 
     assert f"{run_dir}/code/hpctrain/" in (run_dir / "logs" / "rank-0000.log").read_text()  # a traceback
 
 
+@pytest.mark.slow
 def test_a_plain_srun_with_options_on_a_site_that_exports_nothing(
     start: Callable[..., Launched], cluster: dict[str, str], mpich_venv: Path, repository: Path, tmp_path: Path
 ) -> None:

@@ -33,7 +33,7 @@ def limited(launch: Callable, tmp_path: Path) -> Callable[..., Any]:
     return limited
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("settings", "ranks", "words"),
     [
@@ -72,7 +72,7 @@ def test_an_allocation_that_fails_later_is_explained(limited: Callable) -> None:
     assert "model.channels=[20000]" in done.stderr
 
 
-@pytest.mark.one_quick_case
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("settings", "words"),
     [

@@ -95,6 +95,7 @@ def test_a_killed_worker_ends_all_ranks(script: Callable, tmp_path: Path) -> Non
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["status"] == "failed"
 
 
+@pytest.mark.slow
 def test_a_model_of_hpctrain_needs_no_torch(script: Callable, tmp_path: Path) -> None:
     whole = script("run_without_torch", "0").stdout.splitlines()
     shutil.rmtree(tmp_path / "run")

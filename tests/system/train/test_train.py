@@ -75,6 +75,7 @@ def test_the_numpy_job_never_imports_torch(launch: Callable, tmp_path: Path) -> 
     assert summary(tmp_path)["steps"] == 3
 
 
+@pytest.mark.slow
 def test_torch_jobs_never_load_torchs_compiler(launch: Callable, tmp_path: Path) -> None:
     """Of which each first use may: so models of several kinds are trained, one after the other."""
     kinds = {
@@ -103,7 +104,7 @@ def test_alone_it_is_a_world_of_one_and_loads_no_mpi(launch: Callable, tmp_path:
     assert summary(tmp_path)["world_size"] == 1
 
 
-@pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 5])
+@pytest.mark.parametrize("ranks", [2, pytest.param(5, marks=pytest.mark.slow)])
 def test_under_mpich(launch: Callable, mpich_venv: Path, tmp_path: Path, ranks: int) -> None:
     done = launch("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *SHORT, ranks=ranks, venv=mpich_venv)
     assert done.returncode == 0

@@ -178,6 +178,7 @@ def two_tables() -> list[ResultRow]:
     ]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("suffix", ["png", "svg", "pdf"])
 def test_it_is_written_and_drawn(tmp_path: Path, suffix: str) -> None:
     pytest.importorskip("matplotlib")

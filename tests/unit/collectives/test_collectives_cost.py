@@ -60,6 +60,7 @@ def test_every_algorithm_has_a_model() -> None:
     assert set(RUNS) <= set(MODELS)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("rendezvous", [False, True])
 @pytest.mark.parametrize("size", SIZES)
 def test_traced_runs_cost_what_the_model_says(size: int, rendezvous: bool, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ def test_a_payload_is_as_long_as_the_formula_says(name: str, length: int, dtype:
     np.testing.assert_array_equal(values, before)
 
 
+@pytest.mark.quick_cases(60)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -49,6 +50,7 @@ def test_a_payload_is_added_with_its_weight_wherever_it_lies(name: str) -> None:
     np.testing.assert_allclose(target, gradients(2500, seed=1) - 2 * once, rtol=0, atol=1e-5)
 
 
+@pytest.mark.quick_cases(60)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("length", [0, 1, 7, 257, 1025])

@@ -38,11 +38,13 @@ def descend(name: str, forgetful: bool, steps: int = 600) -> float:
     return float(np.linalg.norm(run(RANKS, work)[0] - minimum) / np.linalg.norm(minimum))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", LOSSY)
 def test_compressed_descent_arrives(name: str) -> None:
     assert descend(name, forgetful=False) < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param("sign", marks=pytest.mark.slow), "top_k"])
 def test_without_error_feedback_it_does_not(name: str) -> None:
     """It comes to rest elsewhere: twice as many steps change nothing."""

@@ -144,6 +144,7 @@ def test_a_rank_or_a_link_that_is_missing_is_named() -> None:
         simulate(messages((0, 1)), Network(Crossbar(1), 2, Links(between=Link(ALPHA, BETA))))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fabric", [FatTree((8, 8, 4), (4, 4)), Torus((8, 8, 4)), Dragonfly(16, 4, 4)], ids=str)
 def test_ends_that_are_taken_together_change_little(fabric: Fabric, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where routes are irregular: pairs that are drawn, and messages of all lengths."""
@@ -154,6 +155,7 @@ def test_ends_that_are_taken_together_change_little(fabric: Fabric, monkeypatch:
     assert simulate([step], network).seconds == pytest.approx(exact, rel=0.03)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fabric", [FatTree((16, 16, 32), (8, 8)), Dragonfly(64, 16, 8)], ids=str)
 def test_65536_ranks_are_as_correct_as_few(fabric: Fabric) -> None:
     network = Network(fabric, 8, LINKS)

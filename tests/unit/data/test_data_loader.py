@@ -51,6 +51,7 @@ def global_batches(per_rank: list[list[Batch]]) -> list[Batch]:
     return whole
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("partition", PARTITIONS)
 def test_an_epoch_is_the_same_in_any_world(open_ranks: Open, archive: str, size: int, partition: str) -> None:
@@ -78,6 +79,7 @@ def test_each_epoch_has_its_own_order_unless_not_shuffled(open_ranks: Open, arch
     assert np.concatenate([batch.ids for batch in plain.epoch(1)]).tolist() == list(range(25))
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("partition", PARTITIONS)
 @pytest.mark.parametrize("part", ["train", "test"])

@@ -40,6 +40,7 @@ def test_results_of_all_ranks_are_collected_in_order(run_ranks: Open) -> None:
     assert run_ranks(3, lambda rank, gather: RankGroup(rank, 3, gather).collect(lambda: rank * 10)) == [[0, 10, 20]] * 3
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("size", [2, 3, 8])
 @pytest.mark.parametrize("partition", ["batch", "range", "random", "hash"])
 def test_training_and_test_data_are_the_same_in_any_world(

@@ -74,6 +74,7 @@ def test_a_rank_reads_only_its_row_groups(file: Path, ranks: int, monkeypatch: p
     assert [group for part in groups for group in part] == list(range(15))
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("size", [1, 3, 8, 50])
 @pytest.mark.parametrize("partition", ["auto", "batch", "random", "hash"])
 def test_any_world_reads_the_same(open_ranks: Open, everything: Open, folder: Path, size: int, partition: str) -> None:

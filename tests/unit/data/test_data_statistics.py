@@ -30,6 +30,7 @@ def cut(samples: np.ndarray, how: str, ranks: int) -> list[Moments]:
     return [Moments.of(samples[rows(rank)]) for rank in range(ranks)]
 
 
+@pytest.mark.quick_cases(16)
 @pytest.mark.parametrize("how", ["range", "random", "hash"])
 @pytest.mark.parametrize("ranks", [1, 2, 3, 7, 64, 1500])
 @pytest.mark.parametrize(("mean", "deviation"), [(0, 1), (1e8, 1), (-1e8, 1e-3), (1e-9, 1e-12), (5, 1e6)])

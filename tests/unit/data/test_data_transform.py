@@ -52,6 +52,7 @@ def archive(tmp_path: Path) -> str:
     return str(tmp_path / "a.npz")
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("size", [1, 4, 33])
 @pytest.mark.parametrize("partition", ["batch", "range", "hash"])
 @pytest.mark.parametrize(("normalize_per", "axes"), [("sample_shape", (0,)), ("feature", (0, 2, 3))])

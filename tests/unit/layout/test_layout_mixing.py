@@ -123,6 +123,7 @@ def test_one_peer_of_2_to_the_k_ranks_has_the_exact_mean_after_k_rounds(num_roun
     assert mixing.contraction() == 0
 
 
+@pytest.mark.quick_cases(16)
 @every_mixing
 def test_the_distance_shrinks_as_fast_as_said(name: str, size: int) -> None:
     """For graphs that repeat: over many periods, scaled up again after each, once the slowest part is what is left."""
@@ -158,6 +159,7 @@ def test_random_matchings_shrink_the_expected_square_of_the_distance(size: int) 
     assert expected == pytest.approx(formula, abs=1e-12)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("size", range(3, 9))
 def test_the_matchings_that_are_drawn_shrink_it_as_much(size: int) -> None:
     """The mean over 4,000 rounds, each from a start of its own."""

@@ -84,6 +84,7 @@ def test_masks_are_drawn_by_the_name_in_the_whole_model() -> None:
     assert torch.equal(dropout(x), same(x))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("library", ["torch", "numpy"])
 def test_a_rank_needs_memory_for_its_own_blocks_alone(library: str) -> None:
     """A model of 64 GB, of which 4 MB are built, where a process may have 1 GB more than it has."""

@@ -116,6 +116,7 @@ def train_nn(settings: Model, shape: tuple[int, ...], dtype: str, batches: Batch
     return losses
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize(
     ("dtype", "tolerance", "dropout"),
     [

@@ -127,6 +127,7 @@ def train_nn(settings: Model, dtype: str, batches: list[tuple[np.ndarray, ...]])
     return losses
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-4), ("float64", 1e-9)])
 @pytest.mark.parametrize("changed", [{}, {"dropout": 0.4}, {"tied": True}])
 def test_losses_agree_over_20_steps(dtype: str, tolerance: float, changed: dict[str, Any]) -> None:

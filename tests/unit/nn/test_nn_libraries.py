@@ -135,6 +135,7 @@ def test_optimizers(xp: Any, name: str) -> None:
         np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("kind", ["cnn", "mlp", "transformer"])
 def test_models(xp: Any, kind: str) -> None:
     shape, classes = ((8,), 256) if kind == "transformer" else ((8, 8), 10)

@@ -51,6 +51,7 @@ def test_factors_make_the_steps_of_several_optimizers(name: str) -> None:
         np.testing.assert_allclose(theirs[key].detach(), wanted.value, rtol=0, atol=1e-12, err_msg=key)
 
 
+@pytest.mark.quick_cases(16)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("weight_decay", [0.0, 0.05])
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-12), ("float32", 1e-6)])

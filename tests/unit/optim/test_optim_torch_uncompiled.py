@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 
+import pytest
 import torch
 
 from hpctrain.torch_support.torch_uncompiled import leave_compiler_unloaded
@@ -55,6 +56,7 @@ print(json.dumps(told))
 """
 
 
+@pytest.mark.slow
 def test_optimizers_do_the_same_without_the_compiler() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     usual, without = map(json.loads, done.stdout.splitlines())

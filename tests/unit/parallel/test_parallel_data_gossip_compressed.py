@@ -63,6 +63,7 @@ def spread(matrix: np.ndarray, compression: str, ratio: float, num_rounds: int) 
     return np.array(found)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("name", [*MATRICES, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE)])
 @pytest.mark.parametrize(
     ("compression", "ratio"),

@@ -60,6 +60,7 @@ def distances(values: np.ndarray) -> np.ndarray:
     return np.sqrt(np.square(values - values.mean(axis=1, keepdims=True)).sum(axis=2).mean(axis=1))
 
 
+@pytest.mark.quick_cases(6)
 @pytest.mark.parametrize("size", [3, 5, 6, 7, 8, 16])
 @pytest.mark.parametrize("topology", PERIODIC)
 def test_distances_shrink_by_the_second_eigenvalue(topology: str, size: int) -> None:

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 FAMILIES = {"gossip", "hogwild", "local_steps", "parameter_server"}
 
 OF_STRATEGY = {
@@ -42,6 +44,7 @@ print(strategy, *sorted({part for parts in found for part in parts}))
 """
 
 
+@pytest.mark.slow
 def test_only_the_strategy_of_the_job_is_imported() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM, *OF_STRATEGY], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

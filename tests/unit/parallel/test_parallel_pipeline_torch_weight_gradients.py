@@ -237,6 +237,7 @@ class Squashing(nn.Sequential):
         return self[0](x).tanh()
 
 
+@pytest.mark.slow
 def test_compiled_layers_compute_their_gradients_in_the_first_half() -> None:
     whole = nn.Sequential(Squashing(), nn.Linear(3, 3)).double()
     halves, x = deepcopy(whole), torch.randn(2, 3, dtype=torch.float64)

@@ -115,6 +115,7 @@ def test_a_plan_that_fits_leaves_everything_as_it_was(tensor: int, dtype: torch.
         assert torch.equal(its, before[name][1])
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("scale", [1.0, 1e-7])
 @pytest.mark.parametrize(
     ("without", "message"),
@@ -293,6 +294,7 @@ def test_a_model_whose_weights_have_no_memory_yet_needs_none() -> None:
     torch.testing.assert_close(model.state_dict(), make().state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_weights_without_memory_show_errors_through_many_layers() -> None:
     layers = (its for _ in range(48) for its in (torch.nn.Linear(200, 200), torch.nn.ReLU()))
     model = deferred_init(lambda: torch.nn.Sequential(*layers))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import resource, numpy, torch
 from hpctrain import column, row
@@ -44,6 +46,7 @@ except RuntimeError:
 """
 
 
+@pytest.mark.slow
 def test_a_stage_is_never_whole() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
     assert done.stdout == "a stage does not fit\n", done.stderr

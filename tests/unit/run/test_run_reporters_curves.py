@@ -44,6 +44,7 @@ def test_the_picture_is_there(tmp_path: Path) -> None:
     assert "matplotlib.pyplot" not in sys.modules
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("lines", "titles"),
     [

@@ -32,6 +32,7 @@ def test_each_pass_is_drawn_with_its_number_and_the_bubble_stands_above() -> Non
     assert [text.get_text() for text in planned.texts if text.get_position()[1] == 2] == [*"00112233"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", ["interleaved_1f1b", "zero_bubble", "zb_v"])
 def test_every_kind_of_pass_has_its_colour(name: str, tmp_path: Path) -> None:
     figure = draw(step(name, 5), step(name, 5), "title")

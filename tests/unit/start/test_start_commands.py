@@ -47,6 +47,7 @@ def counting(*settings, name="count", steps=6, add=lambda step: 1.0, **options):
     return float(total[0])
 
 
+@pytest.mark.quick_cases(16)
 @pytest.mark.parametrize("kind", ["job", "script", "script without a directory"])
 @pytest.mark.parametrize("launcher", ["none", "supervise", "batch script", "array"])
 @pytest.mark.parametrize("given", ["", "run.dir=a b", "run.resume=first/checkpoints/step-00000002"])

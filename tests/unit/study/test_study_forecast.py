@@ -117,6 +117,7 @@ def test_a_faster_link_never_takes_longer() -> None:
             assert here.efficiency.value >= there.efficiency.value
 
 
+@pytest.mark.slow
 def test_intervals_hold_later_runs_about_as_often_as_they_say() -> None:
     strategy, truth, held = Strategy("all_reduce"), shaped(link_of("1gbit")), []
     for seed in range(12):

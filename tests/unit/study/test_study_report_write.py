@@ -107,6 +107,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Callable[[], 
     return written
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("study", "figures"), EXPECTED, ids=lambda value: getattr(value, "__name__", ""))
 def test_all_files_are_written(study: Callable[[], Study], figures: set[str], written: Callable) -> None:
     found, out = study(), written(study)

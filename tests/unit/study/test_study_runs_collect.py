@@ -97,6 +97,7 @@ def test_what_no_cost_model_knows_is_noted_and_the_rest_is_fitted(tmp_path: Path
     assert any(note.startswith("parallel.compression=powersgd is not fitted: no cost model") for note in study.notes)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("name", "content"),
     [
@@ -215,6 +216,7 @@ def test_a_grade_says_what_cannot_be_predicted(tmp_path: Path) -> None:
     assert "median error" not in text
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fitted", [[1, 2], [8]])
 def test_a_grade_needs_something_to_fit_and_something_to_predict(fitted: list[int], tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the study has completed runs with 1, 2 ranks: some must be"):

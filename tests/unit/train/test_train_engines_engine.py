@@ -61,6 +61,7 @@ def gradients(engine: Engine) -> dict[str, bytes]:
     return {name: array.tobytes() for name, array in arrays.items()}
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("kind", list(MODELS))
 @pytest.mark.parametrize("library", ["numpy", "torch", "torch, activations computed again"])
 @pytest.mark.parametrize("number", [2, 3])
