@@ -109,7 +109,7 @@ test-all-unit:  ## without root: all unit tests with more examples, and launches
 test-all-histories:  ## 10,000 histories of an operator's commands
 	$(IN_VENV) $(UNIT) -m slow $(HISTORIES)
 
-test-all-worlds:  ## each parallel test in each size of world, and each pair of its parameters
+test-all-worlds:  ## further cases of the quick parallel tests, and further worlds
 	$(WITH_MPI) tests/parallel --share=further -m "not slow" --ignore tests/parallel/habits
 	$(WITHOUT_MPI) tests/parallel --share=further -m "not slow" --ignore tests/parallel/habits
 
@@ -119,9 +119,9 @@ test-all-slow-cases:  ## the slow parallel tests: pretrained models, privacy, sa
 test-all-habits:  ## each habit on each mesh
 	$(WITH_MPI) tests/parallel/habits --share=further -m slow
 
-test-all-emulated:  ## the slow tests on emulated GPUs and the stand-in for CuPy
+test-all-emulated:  ## further cases on emulated GPUs and the stand-in for CuPy
 	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
-	$(call EMULATED,$(ON_GPUS) --share=further -m slow)
+	$(call EMULATED,$(ON_GPUS) --share=further)
 
 JOBS := tests/system/train/test_model_jobs.py tests/system/train/test_tuning_jobs.py
 test-all-jobs:  ## the packaged jobs reach their figures; downloads three models

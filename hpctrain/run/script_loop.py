@@ -331,9 +331,9 @@ class ScriptLoop:
         self._keep_best()
         must_save = position.can_continue and (self._is_at_limit or self._step_end.is_stopping)
         may_save = position.can_continue and not position.is_at_last_batch  # else the end of the epoch saves
-        is_last = self.is_over or run.num_steps == self._total_steps
-        self._step_end.finish_step(record, must_save=must_save, may_save=may_save, is_last=is_last)
-        if may_save and self._step_end.is_stopping and not is_last:
+        # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
+        self._step_end.finish_step(record, must_save=must_save, may_save=may_save, is_last=self.is_over)
+        if may_save and self._step_end.is_stopping and not self.is_over and run.num_steps != self._total_steps:
             self._exit_preempted()
 
     def _check_restored(self) -> None:

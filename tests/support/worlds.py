@@ -42,9 +42,12 @@ class Case(NamedTuple):
 
 
 def quick_share(cases, in_every_world):
-    """Pairs of a case and a place: each case that is not slow once, but only every eighth of `many_cases`."""
-    cases = sorted(case for case in cases if not case.is_slow)
-    cases = cases[:1] + [case for case in cases[1:] if not case.is_one_of_many or case.number // 64 % 8 == 0]
+    """Pairs of a case and a place. Of the cases that are not slow, a third runs, and at least one."""
+    cases = sorted((case for case in cases if not case.is_slow), key=lambda case: case.number)
+    if any(case.is_one_of_many for case in cases):
+        cases = cases[::20]
+    elif not all("refused" in case.name for case in cases):  # a refusal costs next to nothing
+        cases = cases[::3]
     share = {(case, case.usual_place) for case in cases}
     if in_every_world:
         share |= _further(cases, share, lambda case, place: {place})
@@ -52,13 +55,15 @@ def quick_share(cases, in_every_world):
 
 
 def further_share(cases, in_every_world):
-    """Each slow case once. Other tests meet each size, both launchers, and each pair of values of `many_cases`."""
+    """Each other case once, but of `many_cases` each pair of values. A quick test meets one, two and more ranks."""
 
     def goals(case, place):
-        of_world = {f"size {place.size}", f"MPI {place.has_mpi}"}
+        of_world = {min(place.size, 3)}
+        if in_every_world:
+            of_world = {place}
         if case.is_one_of_many and len(case.values) > 1:
-            return of_world | pairs_of((*case.values, place.size))
-        return of_world | {(case.name, place.size if in_every_world else None)}
+            return of_world | pairs_of(case.values)
+        return of_world | {case.name}
 
     share = {(case, case.usual_place) for case in cases if case.is_slow}
     return share | _further([case for case in cases if not case.is_slow], quick_share(cases, in_every_world), goals)

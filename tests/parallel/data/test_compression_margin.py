@@ -69,6 +69,7 @@ def stated_margin(repository: Path, contender: str, column: int) -> float:
     return float(row.split("|")[column])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("contender", CASES)
 def test_digits(train: Train, repository: Path, contender: str) -> None:
     """Points of test accuracy behind. One sample of the 359 is 0.3 of them."""

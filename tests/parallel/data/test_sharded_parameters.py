@@ -352,6 +352,7 @@ def test_compiled(apart: Group, make: Callable[[], nn.Module], prepare: Callable
     check(apart, make, prepare=prepare)
 
 
+@pytest.mark.slow
 @pytest.mark.many_cases
 def test_a_compiled_graph_has_no_breaks_and_keeps_no_weights(apart: Group) -> None:
     shapes = set()

@@ -233,6 +233,7 @@ def test_central_tensor_communication(group: Group, monkeypatch: pytest.MonkeyPa
     assert "naive" in algorithms
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.filterwarnings("ignore:ranks do not share the memory")
 @pytest.mark.parametrize("axis", ["pipeline", pytest.param("domain", marks=pytest.mark.slow)])
@@ -265,6 +266,7 @@ def test_running_statistics_in_32_bits(group: Group, precision: str, dtype: torc
     hpctrain.close(model)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 def test_fewer_heads_than_ranks_on_both_axes(group: Group) -> None:
     def make(dropout: float) -> nn.Module:

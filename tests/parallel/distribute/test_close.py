@@ -314,6 +314,7 @@ def test_a_model_that_is_distributed_again_and_again_leaves_nothing_behind(
     assert hooks_of(model, optimizer) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 def test_stages_are_ordinary_layers_again_and_leave_nothing_behind(group: Group) -> None:
     """They are joined, except after `deferred_init`."""

@@ -49,6 +49,7 @@ def test_every_cell_trains_as_one_process(world: World, text: Path, serial: Trai
             assert compare(world, text, serial, cell) < ROUNDING, cell
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.many_cases
 @pytest.mark.parametrize("engine", ["torch", "numpy"])

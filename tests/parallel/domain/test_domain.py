@@ -185,6 +185,7 @@ def test_images_in_slabs_train_as_whole_ones(group: Group, library: str, setting
             np.testing.assert_allclose(array, expected, rtol=1e-10, atol=1e-12, err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 def test_stages_hand_on_rows(world: World, tmp_path: Path) -> None:
     job = ("model.kind=unet", "model.channels=[3,2]", "model.norm=image", "data.source=burgers", "data.grid=[16,16]")

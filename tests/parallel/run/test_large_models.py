@@ -72,6 +72,7 @@ def train(world, folder, *settings):
     return run_job(run_of(loaded.job, world), loaded)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "frozen task")) for name in JOBS]
 )

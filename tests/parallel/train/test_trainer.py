@@ -109,6 +109,7 @@ def test_all_stages_read_the_same_samples(world: World, repository: Path, tmp_pa
     assert staged.evaluations[0].loss == pytest.approx(serial.evaluations[0].loss, rel=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 def test_all_ranks_choose_the_same_strategy(
     world: World, repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -36,6 +36,7 @@ def random_costs(random: Random, num_blocks: int) -> list[BlockCost]:
     return costs
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("beta", [0, 0.03, 1], ids="{} s a byte".format)
 @pytest.mark.parametrize(
     ("kind", "stages", "num_blocks"),
