@@ -46,6 +46,7 @@ class Checkpoint:
         Any damage of an encrypted checkpoint raises AuthenticationError instead, here and in all methods.
         """
         content = content or _checked_manifest(storage, name)
+        self.written_by = str(content.get("hpctrain", ""))  # the version
         self._storage, self._name, self._save = storage, name, content.get("save", "")
         self.path = storage.location(name)
         self._format: int = content["format"]

@@ -56,6 +56,7 @@ from hpctrain.run.usage.meter import UsageMeter
 from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.run_dir.trust import notes_on_access
 from hpctrain.security.access import user_name
+from hpctrain.version import __version__
 
 if TYPE_CHECKING:
     import torch
@@ -165,6 +166,11 @@ class Run(RunState):
             self._until_the_end.callback(backup.close)
         checkpoint, notes = backup.open(self.loaded.start, find) if backup else find()
         self.reports.notes += notes
+        if checkpoint and checkpoint.written_by not in ("", __version__):
+            self.reports.notes.append(
+                f"hpctrain {checkpoint.written_by:.20} wrote the checkpoint, and this is {__version__}: "
+                "corrections in CHANGELOG.md apply from this step on"
+            )
         return checkpoint
 
     def __enter__(self) -> Self:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial, wraps
 from typing import Any
 
@@ -18,9 +19,9 @@ def watch_constructors() -> None:
     if patches.CONSTRUCTORS in patches.applied():
         return
     # `with torch.device(...)` and the compiler must know the originals, and look them up once.
-    internals.device_constructors()
-    internals.compiler_rules()
-    internals.compiler_handlers()
+    for look_up in (internals.device_constructors, internals.compiler_rules, internals.compiler_handlers):
+        with suppress(AttributeError, ImportError):  # they list hundreds of names, which training does not need
+            look_up()
     patches.replace(patches.CONSTRUCTORS, *(partial(_asking, name) for name in ("tensor", "as_tensor", "asarray")))
 
 

@@ -13,6 +13,7 @@ from hpctrain.parallel.distribute import distribute_with
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.torch_user_module import required_placements
 from hpctrain.run.run import Run
+from hpctrain.torch_support.torch_layer_kinds import NormBase
 from hpctrain.torch_support.tracing.torch_pytree import is_tensor
 from hpctrain.train.engines.build_engine import check_lr_factors
 from hpctrain.train.engines.torch_compile import compile_in_place
@@ -59,6 +60,11 @@ def distribute_task(
     module = ranks.each(
         lambda: create_module(task, job.run.seed, job.training.dtype, device, deferred=deferred, size_check=fits)
     )
+    if not is_trial and (norms := _half_frozen_norms(module)):
+        run.note(
+            f'the layer "{norms[0]}" has frozen weights, but is in training mode, so its running statistics change. To '
+            "keep them, call train() on the model, and then eval() on its frozen layers"
+        )
     if mesh.axes["tensor"] > 1:
         ranks.each(lambda: required_placements(module, mesh.axes["tensor"]))
     example = ranks.each(lambda: prepare(samples.example.collated))
@@ -80,3 +86,10 @@ def distribute_task(
     if job.training.compile:
         ranks.each(lambda: compile_in_place([module]))
     return TaskModel(module, optimizer, base_lr, synchronizer, terms, prepare, expected)
+
+
+def _half_frozen_norms(module: torch.nn.Module) -> list[str]:
+    norms = ((name, layer) for name, layer in module.named_modules() if isinstance(layer, NormBase) and layer.affine)
+    return [
+        name for name, norm in norms if norm.training and norm.track_running_stats and not norm.weight.requires_grad
+    ]

@@ -38,6 +38,8 @@ class Unlisted(nn.Module):
 def model(kind):
     if kind == "unlisted":
         return Unlisted()
+    if kind == "new_head":
+        return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64)).eval().requires_grad_(False).append(nn.Linear(64, 10))
     block = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.5))
     layers = {"frozen": [nn.BatchNorm1d(8).eval(), AlwaysFrozen(8), nn.BatchNorm1d(8)], "repeated": [block, block]}
     module = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), *layers.get(kind, ()), nn.Linear(8, 10))
@@ -75,6 +77,11 @@ def trained(world, folder, way, kind, *settings):
 def test_frozen_statistics_stay_frozen_across_evaluations(world, folder, way):
     module = trained(world, folder, way, "frozen", "training.evaluate_every_steps=1").engine.module
     assert [int(module[number].num_batches_tracked) for number in (2, 3, 4)] == [0, 0, 2]
+
+
+@both_ways
+def test_frozen_weights_with_changing_statistics_get_a_note(world, folder, way):
+    assert any('"1" has frozen weights' in note for note in trained(world, folder, way, "new_head").run.info.notes)
 
 
 @both_ways

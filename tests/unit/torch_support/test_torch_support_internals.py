@@ -10,7 +10,7 @@ import torch
 import hpctrain
 from hpctrain.comm.solo import Solo
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.torch_support import internals, torch_layer_kinds, torch_probes
+from hpctrain.torch_support import internals, patches, torch_layer_kinds, torch_probes
 
 NOT_IN_EVERY_VERSION = {"swap_data_ptr", "functorch_config", "attach_flight_recorder"}
 
@@ -75,6 +75,12 @@ def test_a_lost_name_refuses_only_its_features(name, lose, usual_weights):
             warnings.simplefilter("always")
             assert [trained(), trained(read_gradients=False)] == usual_weights
         assert sum("_renamed" in str(note.message) for note in notes) <= 1
+
+
+def test_replicas_do_not_need_the_tables_of_the_compiler(monkeypatch, usual_weights):
+    monkeypatch.setattr(patches, "applied", list)
+    monkeypatch.setattr(internals, "compiler_handlers", lambda: torch._C._a_name_that_is_gone)
+    assert trained(read_gradients=False) == usual_weights[1]
 
 
 def test_a_substitute_comes_with_a_note(lose):
