@@ -80,10 +80,10 @@ test-parallel: $(TEST_READY)  ## tests of communication in worlds of 4, 3, 2 and
 	$(WITH_MPI) tests/parallel --share=quick
 	$(WITHOUT_MPI) tests/parallel --share=quick
 
-ON_GPUS = $(addprefix tests/parallel/,device habits/test_habits.py distribute/test_compositions.py)
+ON_GPUS = $(addprefix tests/parallel/,device habits/test_habits.py)
 EMULATED = $(if $(EMULATOR),$(STAND_INS) $(WITH_MPI) -p cuda_emulator $(1),@echo "NOT RUN: $@ needs a CPU build of torch; see the top of the Makefile")
 test-emulated: emulator  ## the code for GPUs, on emulated ones; needs g++ and a CPU build of torch
-	$(call EMULATED,$(ON_GPUS)::test_every_mesh_trains_as_one_process --share=quick)
+	$(call EMULATED,$(ON_GPUS) --share=quick)
 
 # Ahead of the tests, in whose time limits it would otherwise be compiled.
 emulator: $(TEST_READY)
@@ -121,7 +121,7 @@ test-all-habits:  ## each habit on each mesh
 
 test-all-emulated:  ## further cases on emulated GPUs and the stand-in for CuPy
 	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
-	$(call EMULATED,$(ON_GPUS) --share=further)
+	$(call EMULATED,$(ON_GPUS) tests/parallel/distribute/test_compositions.py --share=further)
 
 JOBS := tests/system/train/test_model_jobs.py tests/system/train/test_tuning_jobs.py
 test-all-jobs:  ## the packaged jobs reach their figures; downloads three models

@@ -41,6 +41,7 @@ def test_all_releases_have_runs() -> None:
     assert {release for release, _ in RUNS} == {FIRST, SECOND, THIRD}
 
 
+@pytest.mark.quick_cases(18)
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_continues_as_with_its_release(release: str, name: str, train_all: Callable, tmp_path: Path) -> None:
     """From another working directory, with nothing but its own record, first without a step."""
@@ -57,6 +58,7 @@ def test_a_script_continues_as_with_its_release(launch: Callable, tmp_path: Path
     script = "import own_code; own_code.loop(8, 'run.dir=loop')"
     done = launch("python", "-c", script, cwd=project, env={"PYTHONPATH": str(RELEASES)})
     assert "after step 4" in done.stdout
+    assert "hpctrain 0.1.0 wrote the checkpoint" in done.stdout
     assert_same_weights(project / "loop", THIRD, "loop")
 
 
@@ -82,6 +84,8 @@ def test_a_model_predicts_as_in_its_run(release: str, name: str, tmp_path: Path)
             with h5py.File(project / "sea.nc") as file:
                 depth = file["depth"][:] if release == FIRST else file["depth"][:] * 0.5 + 3
                 samples = np.stack([depth, file["time"][:]], axis=1)
+                if release == THIRD:  # it honours _Unsigned, and leaves out coordinates
+                    samples = file["depth"][:].view(np.uint8)[:, None] * 0.5 + 3
         scores = model.outputs(samples)
         losses = np.log(np.exp(scores).sum(axis=1)) - scores[np.arange(30), np.arange(30) % 3]
     recorded = json.loads((project / f"run-{name}" / "summary.json").read_text())["final"]["test_loss"]
@@ -102,7 +106,8 @@ def test_a_run_of_the_first_release_refuses_another_target(launch: Callable, tmp
     assert "target was price and is target" in done.stderr
 
 
-@pytest.mark.parametrize("release", [FIRST, *(pytest.param(name, marks=pytest.mark.slow) for name in (SECOND, THIRD))])
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
 def test_a_study_continues_as_with_its_release(release: str, launch: Callable, tmp_path: Path) -> None:
     """Its folder, Python and mpirun were below /old."""
     study = copied(release, tmp_path) / "study"

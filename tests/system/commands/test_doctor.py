@@ -51,6 +51,7 @@ def test_under_mpirun_one_report_for_all_ranks(launch: Launch, python: dict[str,
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 def test_more_ranks_than_cores(launch: Launch, python: dict[str, str]) -> None:
     ranks = len(os.sched_getaffinity(0)) + 1
     if ranks > 9:
@@ -62,6 +63,7 @@ def test_more_ranks_than_cores(launch: Launch, python: dict[str, str]) -> None:
     assert done.stdout.splitlines()[-1].startswith("ready, ")
 
 
+@pytest.mark.slow
 def test_under_mpich(launch: Launch, python: dict[str, str], mpich_venv: Path) -> None:
     program = str(mpich_venv / "bin" / "python")
     done = launch(program, "-m", "hpctrain.doctor", ranks=3, env=python, venv=mpich_venv)

@@ -106,6 +106,7 @@ def results(run: Path) -> list[object]:
     return [*(summary.get(key) for key in ("status", "weights_sha256", "final", "error")), losses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

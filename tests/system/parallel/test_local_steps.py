@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from support.run_files import metric_lines, summary
 
 JOB = (
@@ -18,6 +19,7 @@ JOB = (
 )
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_with_an_average_under_way(launch: Callable, train_all: Callable, tmp_path: Path) -> None:
     whole, parts = ((f"run.dir={tmp_path}/{name}", *JOB) for name in ("whole", "parts"))
     train_all([[*whole, "training.max_steps=12"], [*parts, "training.max_steps=5"]], ranks=2)

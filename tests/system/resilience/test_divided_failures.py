@@ -60,10 +60,10 @@ print("finished", world.rank, flush=True)
 AXES = "tensor", "domain"
 PLACES = "forward", "hook", "loss", "backward"
 CASES = covering(product(AXES, PLACES, ("raise", "continue", "break", "barrier")))
-CASES = [pytest.param(*case, marks=pytest.mark.slow) for case in CASES]
 
 
-@pytest.mark.parametrize(("axis", "where", "then"), [("tensor", "loss", "continue"), *CASES])
+@pytest.mark.slow
+@pytest.mark.parametrize(("axis", "where", "then"), CASES)
 def test_all_ranks_end_and_the_message_names_the_rank(
     launch: Callable, tmp_path: Path, axis: str, where: str, then: str
 ) -> None:

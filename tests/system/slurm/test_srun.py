@@ -116,6 +116,7 @@ def test_worlds_of_one_are_refused_with_the_way_out(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signal", ["USR1", pytest.param("TERM", marks=pytest.mark.slow)])
 def test_a_step_that_is_asked_to_stop_saves_and_can_go_on(
     start_step: Callable,
