@@ -39,6 +39,8 @@ class Checkpoint:
         num_bytes: on disk.
     """
 
+    written_by = ""  # the version of hpctrain; a snapshot in memory has none
+
     def __init__(self, storage: Storage, name: str, content: Mapping[str, Any] | None = None) -> None:
         """Raises CheckpointError if a file is missing or has a wrong size, or if the manifest is invalid.
 
@@ -46,7 +48,7 @@ class Checkpoint:
         Any damage of an encrypted checkpoint raises AuthenticationError instead, here and in all methods.
         """
         content = content or _checked_manifest(storage, name)
-        self.written_by = str(content.get("hpctrain", ""))  # the version
+        self.written_by = str(content.get("hpctrain", ""))
         self._storage, self._name, self._save = storage, name, content.get("save", "")
         self.path = storage.location(name)
         self._format: int = content["format"]

@@ -58,6 +58,11 @@ class Module:
         return ast.parse(self.source, self.name)
 
     @cached_property
+    def nodes(self) -> list[ast.AST]:
+        """All nodes of the tree. Walking it again for each rule would take most of their time."""
+        return list(ast.walk(self.tree))
+
+    @cached_property
     def imports(self) -> list[Import]:
         """The imports that happen when the code runs: those for type checkers alone do not."""
         return self._find_imports(with_types=False)

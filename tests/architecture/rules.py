@@ -205,7 +205,7 @@ def environment_is_read_in_one_file(codebase: Codebase) -> Iterator[str]:
             for found in module.imports
             if found.target in {f"os.{name}" for name in names}
         )
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             match node:
                 case ast.Attribute(value=ast.Name(id="os"), attr=attr) if attr in names:
                     yield f"{module.name}:{node.lineno}: os.{attr} belongs in {ENVIRONMENT_FILE}"
@@ -214,7 +214,7 @@ def environment_is_read_in_one_file(codebase: Codebase) -> Iterator[str]:
 def output_is_printable(codebase: Codebase) -> Iterator[str]:
     """Output goes through `printable.say`, so that no name or path of a user acts on the terminal."""
     for module in codebase.modules:
-        for node in ast.walk(module.tree) if module.name not in WITHOUT_TEXT_OF_USERS else ():
+        for node in module.nodes if module.name not in WITHOUT_TEXT_OF_USERS else ():
             match node:
                 case ast.Name(id="print") | ast.Attribute(value=ast.Attribute(attr="stdout" | "stderr"), attr="write"):
                     yield f"{module.name}:{node.lineno}: print with hpctrain.base.printable.say"
@@ -223,7 +223,7 @@ def output_is_printable(codebase: Codebase) -> Iterator[str]:
 def nothing_is_global(codebase: Codebase) -> Iterator[str]:
     """State is passed as an argument."""
     for module in codebase.modules:
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             if isinstance(node, ast.Global):
                 yield f"{module.name}:{node.lineno}: global {', '.join(node.names)}"
 
@@ -258,7 +258,7 @@ def a_world_of_one_is_no_special_case(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if module.subpackage != "parallel" or module.stem in ("distribute", "torch_user_module"):
             continue
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             if isinstance(node, ast.Compare):
                 sides = [node.left, *node.comparators]
                 if any(map(_is_one, sides)) and any(map(_is_size, sides)):
@@ -274,7 +274,7 @@ def the_loop_names_no_strategy(codebase: Codebase) -> Iterator[str]:
             target = codebase.module_of(found.target)
             if target is not None and target.name.startswith(DATA_PARALLELISM):
                 yield f"{module.name}:{found.line}: {found.target} is for Plan.build to choose"
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             if isinstance(node, ast.Constant) and node.value in STRATEGIES:
                 yield f'{module.name}:{node.lineno}: the strategy "{node.value}" is for Plan.build to choose'
 
@@ -284,7 +284,7 @@ def strategies_are_named_in_three_files(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if module.name == Parallel.__module__:  # the setting lists its values
             continue
-        for node in ast.walk(module.tree) if module.name not in NAMING_STRATEGIES else ():
+        for node in module.nodes if module.name not in NAMING_STRATEGIES else ():
             if isinstance(node, ast.Constant) and node.value in STRATEGIES - OTHER_MEANINGS:
                 yield f'{module.name}:{node.lineno}: what depends on "{node.value}" belongs in job/strategies.py'
 
@@ -301,7 +301,7 @@ def a_librarys_model_names_no_strategy(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if not module.name.startswith(ADAPTERS):
             continue
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             match node:
                 case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=name):
                     if name in strategies:
@@ -313,7 +313,7 @@ def components_take_their_own_settings(codebase: Codebase) -> Iterator[str]:
     for module in codebase.modules:
         if module.subpackage == "job" or (module.name.partition(".")[2] or "__init__") in OF_WHOLE_JOBS:
             continue
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             match node:
                 case ast.alias(name="Job") | ast.Attribute(attr="Job"):
                     yield f"{module.name}:{node.lineno}: take sections of the settings or values, not the whole Job"

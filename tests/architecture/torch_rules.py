@@ -30,7 +30,7 @@ def private_names_of_torch_are_in_one_table(codebase: Codebase) -> Iterator[str]
             if re.match(r"torch\b.*\._[A-Za-z]|dis\b|sys\.getrefcount", imported.target):
                 yield f"{module.name}:{imported.line}: {imported.target} {advice}"
         roots = _names_of_torch(module)
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             match node:
                 case ast.Attribute(value=ast.Name(id="internals"), attr=name):
                     if name not in internals.NAMES and name not in vars(internals):
@@ -49,7 +49,7 @@ def torch_is_changed_in_one_file(codebase: Codebase) -> Iterator[str]:
         if module.name == PATCHES:
             continue
         roots = _names_of_torch(module)
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             match node:
                 case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
                     changed = node
@@ -87,7 +87,7 @@ def _root(node: ast.AST) -> str | None:
 
 
 def _defined(module: Module) -> Iterator[str]:
-    for node in ast.walk(module.tree):
+    for node in module.nodes:
         match node:
             case (
                 ast.FunctionDef(name=name)

@@ -41,8 +41,10 @@ def test_all_arrive_whole_whatever_their_order(backing: shared_memory.Backing, m
         messages.close()
         return num_slots
 
+    before = set(Path("/dev/shm").glob("hpctrain-*"))  # of other jobs on this machine
     assert run(2, rank) == [len(LENGTHS), 0]
-    assert not [*filter(Path.is_file, Path("/dev/shm").glob("hpctrain-*"))]  # folders are of other tests' supervisors
+    new = set(Path("/dev/shm").glob("hpctrain-*")) - before
+    assert not [*filter(Path.is_file, new)]  # folders are of other tests' supervisors
 
 
 def test_a_message_that_its_sender_has_given_up_is_no_wrong_number() -> None:
