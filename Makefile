@@ -69,7 +69,7 @@ QUICK := -m "not gpu and not slow"
 EMULATOR = $(shell ls $(VENV)/lib/*/site-packages/torch/lib 2>&1 | grep -qE 'libtorch_(cuda|hip)' || echo tests/without_gpu/cuda_emulator)
 STAND_INS = OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests/without_gpu$(if $(EMULATOR),:$(CURDIR)/$(EMULATOR)/autoload)"
 
-UNIT = python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST)
+UNIT = env OMP_NUM_THREADS=1 python -m pytest -n auto --maxprocesses 8 --dist worksteal $(SLOWEST)
 test-unit: emulator $(VENV)/cupy-wheel/.ready  ## no MPI: a process on each core; tests/gpu on stand-ins
 	$(IN_VENV) $(call SIDE_BY_SIDE,$(STAND_INS) python -m pytest -m "gpu and not slow" tests/gpu,$(UNIT) $(QUICK) --hypothesis-profile few tests/unit)
 

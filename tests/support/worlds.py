@@ -10,7 +10,7 @@ from zlib import crc32
 from support.pairs import covering, pairs_of
 
 LARGEST_WORLD = 4
-_QUICK_SIZES = 2, 2, 2, 2, 2, 3, 3, 4  # on two cores, more ranks take much longer
+_QUICK_SIZES = 2, 2, 2, 2, 2, 2, 2, 3  # on two cores, more ranks take much longer
 
 
 class Place(NamedTuple):

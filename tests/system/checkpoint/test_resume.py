@@ -61,6 +61,7 @@ def test_ten_steps_equal_five_and_five(train_all: Callable, tmp_path: Path) -> N
         assert len(steps_and_losses(whole)) == 10
 
 
+@pytest.mark.slow
 def test_a_killed_run_goes_on_and_ends_as_if_nothing_had_been(
     start: Callable, launch: Callable, tmp_path: Path
 ) -> None:

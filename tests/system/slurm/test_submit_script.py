@@ -24,6 +24,7 @@ APART = (
 )
 
 
+@pytest.mark.slow
 def test_a_script_runs_from_a_snapshot(
     launch: Callable[..., Finished], cluster: dict[str, str], repository: Path, tmp_path: Path
 ) -> None:

@@ -46,6 +46,7 @@ def memory(start: Callable, tmp_path: Path) -> Callable[..., float]:
     return memory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["numpy", pytest.param("torch", marks=pytest.mark.slow)])
 def test_what_ranks_share_they_hold_once(memory: Callable[..., float], engine: str) -> None:
     """Of two ranks each holds half of the weights and of both moments of Adam; sharded, half of the gradients too."""

@@ -174,6 +174,7 @@ def test_a_long_name_is_wrapped_and_keeps_its_ends() -> None:
     assert label(f"path={'/folder' * 50}/a.csv", 12) == "path=/folde…\nlder/folder/\nfolder/a.csv"
 
 
+@pytest.mark.slow
 def test_the_same_study_gives_the_same_files(written: Callable, tmp_path: Path) -> None:
     write_report(strong_only(), tmp_path)
     for path in tmp_path.rglob("*.*"):
