@@ -357,6 +357,7 @@ def open_descriptors() -> list[str]:
 
 
 def test_shared_arrays_leave_nothing_behind(group: Group) -> None:
+    of_other_jobs = set(os.listdir("/dev/shm"))
     group.all_reduce(group.shared_array(10), out=group.shared_array(10, per="node"))
     group.all_reduce(group.shared_array(10)[1:])  # creates the scratch memory of the group
     group.barrier()
@@ -367,7 +368,7 @@ def test_shared_arrays_leave_nothing_behind(group: Group) -> None:
         group.all_reduce(mine[10:20])
     del mine, result
     assert (mapped(), len(open_descriptors())) == (before, descriptors)
-    assert not [name for name in os.listdir("/dev/shm") if name.startswith("hpctrain")]
+    assert not [name for name in set(os.listdir("/dev/shm")) - of_other_jobs if name.startswith("hpctrain")]
     group.barrier()
 
 

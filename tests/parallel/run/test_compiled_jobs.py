@@ -41,7 +41,7 @@ def test_results_are_those_without_compiling(group, folder, monkeypatch, model, 
         return graph.forward
 
     torch.compiler.reset()
-    monkeypatch.setattr("torch._dynamo.lookup_backend", lambda _: backend)
+    monkeypatch.setattr("hpctrain.torch_support.internals.lookup_backend", lambda _: backend)
     common = [model, "run.curves=false", "run.progress=none", "training.max_steps=3", "training.batch_size=16"]
     common += [f"parallel.{mesh}"] * (group.size % 2 == 0)
     finals = []
