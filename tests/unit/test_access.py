@@ -50,7 +50,7 @@ def earlier_run(**settings):
     ("settings", "expected"), [({"private": True}, {0o700, 0o600}), ({"group": GROUP}, {0o2770, 0o660})]
 )
 def test_an_inherited_acl_is_replaced(settings, expected):
-    entries = [(1, 7, -1), (2, 7, STRANGER), (4, 7, -1), (0x10, 7, -1), (0x20, 5, -1)]
+    entries = [(1, 7, -1), (2, 7, os.getuid() or STRANGER), (4, 7, -1), (0x10, 7, -1), (0x20, 5, -1)]
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     os.setxattr(".", "system.posix_acl_default", acl)
     run_dir = earlier_run(**settings)
