@@ -480,7 +480,12 @@ def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
 
 def without_launcher(environ: Mapping[str, str] = os.environ, *, transports: bool = False) -> dict[str, str]:
     """The environment for a child process that is not a rank of this job; with Open MPI's `transports`, or without."""
-    kept = {name: value for name, value in environ.items() if not name.startswith(_LAUNCHER_PREFIXES)}
+    _, *of_torchrun = _LAUNCHERS[-1]
+    kept = {
+        name: value
+        for name, value in environ.items()
+        if not name.startswith(_LAUNCHER_PREFIXES) and name not in of_torchrun
+    }
     return kept if transports else kept | _ALONE
 
 

@@ -271,6 +271,13 @@ def test_a_child_without_the_launcher_is_nobodys_rank(environ: dict[str, str]) -
     assert {"PATH": "/bin", "OMPI_MCA_btl": "self"}.items() <= child.items()  # a segment in /dev/shm would stay there
 
 
+def test_a_child_is_no_rank_for_libraries_that_read_the_variables_of_torchrun() -> None:
+    environ = {**OPEN_MPI, "RANKS": "8"}
+    set_torchrun_variables(detect_launcher(environ), environ)
+    assert "LOCAL_RANK" in environ
+    assert {name for name in without_launcher(environ) if "RANK" in name or "WORLD" in name} == {"RANKS"}
+
+
 def test_a_child_of_a_rank_of_open_mpi_4_may_start_alone() -> None:
     told = {"OMPI_MCA_ess": "^singleton", "OMPI_MCA_orte_hnp_uri": "1.0;tcp://h:1", "OMPI_MCA_pmix": "^s1,isolated"}
     child = without_launcher({**OPEN_MPI, **told, "OMPI_MCA_coll": "^han"})
