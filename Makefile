@@ -52,7 +52,7 @@ GPU_READY := .venv-gpu/.ready-$(GPU_EXTRAS)
 .NOTPARALLEL:
 
 help:  ## list these commands
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-24s %s\n", $$1, $$2 }' Makefile
 
 train: $(TRAIN_READY)  ## train: RANKS=8 JOB=file.toml ARGS="section.key=value ..." EXTRAS=mpi,torch,report
 	$(IN_VENV) mpirun -n $(RANKS) python -m hpctrain.train $(JOB) $(ARGS)
@@ -94,7 +94,7 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories worlds slow-cases habits emulated jobs resilience slurm system)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs resilience slurm system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
 $(PARTS): $(SLOW_READY) emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
@@ -106,8 +106,11 @@ test-all-unit:  ## without root: all unit tests with more examples, and launches
 	$(IN_VENV) $(WITHOUT_ROOT) $(UNIT) -rfEs tests/unit --ignore $(HISTORIES)
 	$(IN_VENV) $(WITHOUT_ROOT) $(SYSTEM) $(QUICK) tests/system/checkpoint tests/system/resilience/test_failures.py
 
-test-all-histories:  ## 10,000 histories of an operator's commands
-	$(IN_VENV) $(UNIT) -m slow $(HISTORIES)
+test-all-histories:  ## 5,000 histories of an operator's commands
+	$(IN_VENV) $(UNIT) -m slow $(HISTORIES) -k "not even_seed"
+
+test-all-more-histories:  ## 5,000 others
+	$(IN_VENV) $(UNIT) -m slow $(HISTORIES) -k even_seed
 
 test-all-worlds:  ## further cases of the quick parallel tests, and further worlds
 	$(WITH_MPI) tests/parallel --share=further -m "not slow" --ignore tests/parallel/habits
@@ -116,8 +119,8 @@ test-all-worlds:  ## further cases of the quick parallel tests, and further worl
 test-all-slow-cases:  ## the slow parallel tests: pretrained models, privacy, saves, compiling
 	$(WITH_MPI) tests/parallel --share=further -m slow --ignore tests/parallel/habits
 
-test-all-habits:  ## each habit on each mesh
-	$(WITH_MPI) tests/parallel/habits --share=further -m slow
+test-all-habits:  ## each habit on each kind of mesh, and random modules
+	$(WITH_MPI) tests/parallel/habits --share=further
 
 test-all-emulated:  ## further cases on emulated GPUs and the stand-in for CuPy
 	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
@@ -176,7 +179,7 @@ check: $(CHECK_READY)  ## style, types, architecture rules, the site and its lin
 	$(IN_VENV) ruff check .
 	$(IN_VENV) ruff format --check .
 	$(IN_VENV) mkdocs build
-	$(IN_VENV) $(call SIDE_BY_SIDE,mypy --num-workers 2,python -m pytest tests/architecture)
+	$(IN_VENV) $(call SIDE_BY_SIDE,mypy,python -m pytest tests/architecture)
 
 docs: $(CHECK_READY)  ## write the generated pages, and build the site in build/site
 	$(IN_VENV) python scripts/make_reference.py

@@ -20,11 +20,13 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
 
     Raises EnvironmentProblem if it cannot train at all.
     """
-    remedy = 'load a module with 2.8 or newer, or pip install "torch>=2.8"'
-    if torch.__version__ < "2.8.0a0" and not internals.has("storage_use_count"):  # CPU builds before 2.8
+    oldest = ".".join(map(str, internals.OLDEST))
+    if torch.__version__ >= f"{oldest}.0a0":
+        return
+    remedy = f'load a module with {oldest} or newer, or pip install "torch>={oldest}"'
+    if not internals.has("storage_use_count"):  # CPU builds before 2.8
         raise EnvironmentProblem(f"torch {torch.__version__} is too old: {remedy}")
-    if torch.__version__ < "2.8.0a0":
-        warn(f"torch {torch.__version__} is not supported, and results can be wrong: {remedy}")
+    warn(f"torch {torch.__version__} is not supported, and results can be wrong: {remedy}")
 
 
 def require_features(degrees: Mapping[str, int], *, shards_weights: bool, has_placements: bool = False) -> None:

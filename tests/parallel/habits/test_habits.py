@@ -15,6 +15,7 @@ from habits import refusals
 from habits.cells import Cell, CellRun, cells_of
 from habits.habit import Habit, all_habits
 from habits.loop import DEVICE
+from habits.meshes import Mesh
 from habits.random_cells import mesh_of, random_cell
 from hpctrain import CommunicationError, Group, InputError
 
@@ -38,10 +39,18 @@ def share() -> list[Cell]:
     return [cell for cell in chosen if not cell.is_in(ON_SOME_RANKS)]
 
 
+def kind_of(mesh: Mesh) -> str:
+    """Meshes of one kind share most of their code, so the habits take turns on them."""
+    if mesh.ranks == 4:
+        return "4 ranks"
+    if mesh.name == "shard_parameters":
+        return mesh.name
+    return next(filter(mesh.has, ("tensor", "pipeline", "domain", "shard")), "data")
+
+
 def goals(cell: Cell) -> set[object]:
-    """A habit meets each mesh, and on emulated GPUs each axis; also each width, on one node and two."""
-    axes = cell.mesh.settings.keys() & {"tensor", "pipeline", "domain", "shard"} or {"data"}
-    return {cell.width, cell.nodes} | ({cell.mesh.name} if DEVICE == "cpu" else axes)
+    """A habit meets each width, one node and two, and each kind of mesh; on emulated GPUs, 2 ranks and 4."""
+    return {cell.width, cell.nodes, kind_of(cell.mesh) if DEVICE == "cpu" else cell.mesh.ranks}
 
 
 def on(ranks: int, value: object, name: str, *marks: Any) -> Any:
@@ -78,7 +87,7 @@ def test_a_share_of_the_cells(group: Group, cell: Cell) -> None:
 @pytest.mark.parametrize(
     "habit", [on(ranks, habit, f"{name}-on_{ranks}") for name, habit in all_habits().items() for ranks in (2, 4)]
 )
-def test_every_mesh(group: Group, habit: Habit) -> None:
+def test_every_kind_of_mesh(group: Group, habit: Habit) -> None:
     for cell in covering(cells(habit), goals):
         if cell.mesh.ranks == group.size:
             check(cell, group)

@@ -7,7 +7,13 @@ import sys
 import pytest
 from support.histories.machine import Operator, check_histories
 
-SLOW = [pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slow) for number in range(1, 21)]
+
+def slow_case(number):
+    half = "odd" if number % 2 else "even"  # each is a part of `make test-all`
+    return pytest.param(number, 500, 4 if number > 2 else 12, marks=pytest.mark.slow, id=f"{half}_seed_{number}")
+
+
+SLOW = [slow_case(number) for number in range(1, 21)]
 """10,000 histories. A move may be several commands, and a command several launches."""
 
 
