@@ -145,7 +145,7 @@ def test_a_pretrained_classifier_keeps_its_classes(group, folder, monkeypatch, i
     with_new_head = tune(folder / "head", "qr", 1, *warm, 'training.new_weights=["classifier.*"]')
     assert with_new_head.state["pretrained"]["classes"] == ["q", "r"]
     for trainer in (tune(folder / "tuned", "qr", 1, *warm), tune(folder / "run", "qr", 2, *resume)):
-        assert trainer.data.train.first(2).targets[1].tolist() == [1, 2]
+        assert trainer.data.train.first(2).collated[1].tolist() == [1, 2]
 
 
 @pytest.mark.slow

@@ -42,5 +42,5 @@ def test_faults_of_one_rank_do_not_end_the_survey(launch: Callable) -> None:
 
 @pytest.mark.slow
 def test_habits_that_are_refused_on_some_ranks(launch: Callable) -> None:
-    done = launch("python", "tests/parallel/habits", "--on-some-ranks", timeout=7200)
+    done = launch("python", "tests/parallel/habits", "--on-some-ranks", timeout=1200)
     assert done.returncode == 0, done.stdout
