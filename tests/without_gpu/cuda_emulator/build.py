@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sysconfig
+from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -60,4 +61,6 @@ def _built(source: Path, headers: list[Path], flags: list[str]) -> Path:
 
 
 if __name__ == "__main__":
-    print(device_library(), nccl_library())
+    with ThreadPoolExecutor() as pool:
+        nccl = pool.submit(nccl_library)
+        print(device_library(), nccl.result())
