@@ -22,6 +22,7 @@ import faulthandler
 import os
 import re
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from dataclasses import replace
@@ -64,7 +65,7 @@ IN_EVERY_WORLD = {
     )
 }
 HANG_SECONDS = 120  # no test takes nearly that long: after it, every rank says where it stands and ends
-SLOW_HANG_SECONDS = 900  # those marked `slow`
+SLOW_HANG_SECONDS = 300  # those marked `slow`
 
 JOINED = pytest.StashKey[dict[int, "World"]]()  # by size: first that of all ranks, then the smaller ones
 STDERR = pytest.StashKey[int]()  # the real standard error: during a test, pytest keeps what goes to descriptor 2
@@ -209,7 +210,19 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and everybody.rank != 0:
         session.exitstatus = pytest.ExitCode.OK
     if session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        _sleep_until_all_end(everybody)
+
+
+def _sleep_until_all_end(everybody: Group) -> None:
+    """For minutes, in which the frequent polls of `idle_barrier` would take a tenth of the cores."""
+    if everybody.comm.native is None:
         everybody.comm.idle_barrier()
+        return
+    from mpi4py import MPI
+
+    ended = MPI.COMM_WORLD.Ibarrier()
+    while not ended.Test():
+        time.sleep(0.05)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -9,6 +9,7 @@ import weakref
 import numpy as np
 import pytest
 import torch
+from support.runs_on_ranks import on_ranks  # noqa: F401
 from support.scripted_trial import ScriptedTrial
 from support.trainers import trainer_of
 from torch import nn
