@@ -19,7 +19,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import EnvironmentProblem
-from hpctrain.torch_support import substitutes
+from hpctrain.torch_support import pass_end, substitutes
 
 if TYPE_CHECKING:
     from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 OLDEST, NEWEST = (2, 8), (2, 16)
 """The range of the tested versions of torch."""
 
-TRAINING = "training a torch module"
 TENSOR = "tensor parallelism"
 PIPELINE = "pipeline parallelism"
 DOMAIN = "domain parallelism"
@@ -80,7 +79,12 @@ _of_foreach = partial(PrivateName, effect="torch handles parts of tensors one by
 
 NAMES = {
     # Autograd
-    "queue_callback": PrivateName("torch.autograd:Variable._execution_engine.queue_callback", (TRAINING,)),
+    "queue_callback": PrivateName(
+        "torch.autograd:Variable._execution_engine.queue_callback",
+        _DIVIDED,
+        pass_end.queue_callback,
+        "torch.autograd.backward is wrapped, and only one thread at a time may call it",
+    ),
     "graph_task_id": PrivateName("torch._C:_current_graph_task_id", _DIVIDED, substitutes.graph_task_id),
     "is_checkpoint_valid": PrivateName(
         "torch.autograd:_is_checkpoint_valid",
@@ -270,7 +274,7 @@ NOT_RISKY = {
 _FIRST_USED_IN_STEPS = (
     *("graph_task_id", "checkpoint_code", "is_checkpoint_valid", "is_legacy_batchedtensor", "forward_ad"),
     *("foreach_copy", "foreach_norm", "profiler_enabled", "compile_context", "pin_memory", "DisableFuncTorch"),
-    *("are_transforms_active", "set_initial_seed"),
+    *("are_transforms_active", "set_initial_seed", "queue_callback"),
 )
 _MISSING = object()
 _notes: list[str] = []

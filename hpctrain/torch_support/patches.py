@@ -14,7 +14,7 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-from hpctrain.torch_support import internals
+from hpctrain.torch_support import internals, pass_end
 
 
 class Undone(Enum):
@@ -53,6 +53,12 @@ PARAMETER_HOOK = TorchPatch(
     "A public hook counts weights while a model is created.",
     "jobs that measure a user's model",
     Undone.AT_ONCE,
+)
+BACKWARD = TorchPatch(
+    ("torch.autograd:backward",),
+    "Replicas finish the sum of their gradients at the end of a backward pass.",
+    "every torch model, if torch lacks `queue_callback`; no tested version does",
+    Undone.NEVER,
 )
 CONSTRUCTORS = TorchPatch(
     ("torch:tensor", "torch:as_tensor", "torch:asarray"),
@@ -216,6 +222,12 @@ def hook_optimizers(hook: Callable[..., None]) -> None:
 
     if OPTIMIZER_HOOK not in _applied:
         on_undo(OPTIMIZER_HOOK, register_optimizer_step_pre_hook(hook).remove)
+
+
+def see_ends_of_passes() -> None:
+    """Apply BACKWARD, if this torch needs it."""
+    if not internals.has("queue_callback"):
+        replace(BACKWARD, pass_end.with_callbacks)
 
 
 def hooking_parameters(hook: Callable[..., Any]) -> Any:

@@ -6,13 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.torch_support.internals import NAMES, TRAINING
+from hpctrain.torch_support.internals import NAMES
 
 pytestmark = pytest.mark.slow
 
 PROGRAMS = Path(__file__).parents[1] / "support" / "programs"
-# torch's own backward pass or DistributedDataParallel needs the others.
-EXPENDABLE = [name for name, entry in NAMES.items() if TRAINING not in entry.needed_by]
 BOUND_AT_IMPORT = ["FrameExecStrategy", "DisableTorchFunctionSubclass", "EnableTorchFunction", "TorchDispatchMode"]
 
 
@@ -30,9 +28,9 @@ def test_names_that_are_bound_at_import_may_be_lost(launch, tmp_path):
         assert (result["weights"], len(result["notes"])) == (usual["weights"], 1), result
 
 
-def test_two_replicas_need_no_other_axis_and_no_expendable_name(launch, tmp_path):
+def test_two_replicas_need_no_other_axis_and_no_private_name(launch, tmp_path):
     (usual,) = trained(launch, tmp_path / "usual", "nothing", ranks=2)
-    (without,) = trained(launch, tmp_path / "without", "+".join(EXPENDABLE), ranks=2)
+    (without,) = trained(launch, tmp_path / "without", "+".join(NAMES), ranks=2)
     assert without["weights"] == usual["weights"]
     assert len(without["notes"]) == len(set(without["notes"])) > 0
     assert usual["modules"] == {"script and job": [], "task": []}

@@ -22,12 +22,14 @@ def trainable_of(model: Any, optimizers: Sequence[Any], plan: Plan, warn: Callab
     if is_torch(model):
         from hpctrain.parallel.adapters.torch_checks import check_torch_version, refuse_token_counts, require_features
         from hpctrain.parallel.adapters.torch_trainable import TorchTrainable
+        from hpctrain.torch_support.patches import see_ends_of_passes
 
         check_torch_version(warn if plan.world.rank == 0 else lambda _: None)
         ranks = RankGroup(plan.world.rank, plan.world.size, plan.world.comm.gather_objects)
         degrees = {axis: group.size for axis, group in plan.axes.items()}
         ranks.each(lambda: require_features(degrees, shards_weights=plan.weight_sync.on_demand is not None))
         ranks.each(lambda: refuse_token_counts(model, plan))  # stages have different layers
+        see_ends_of_passes()
         return TorchTrainable(model, optimizers, plan, warn)
     from hpctrain.parallel.adapters.nn_trainable import NnTrainable
 

@@ -32,7 +32,6 @@ def check_torch_version(warn: Callable[[str], None]) -> None:
 def require_features(degrees: Mapping[str, int], *, shards_weights: bool, has_placements: bool = False) -> None:
     """Raise EnvironmentProblem if the installed torch lacks something that a mesh with these axes needs."""
     features = {
-        internals.TRAINING: True,
         internals.TENSOR: degrees["tensor"] > 1 or has_placements,
         internals.PIPELINE: degrees["pipeline"] > 1,
         internals.DOMAIN: degrees["domain"] > 1,

@@ -34,6 +34,8 @@ def lose(monkeypatch, usual_weights):
         monkeypatch.setitem(internals.NAMES, name, replace(entry, path=f"{entry.path}_renamed"))
 
     yield lose
+    for undo in patches._applied.pop(patches.BACKWARD, ()):
+        undo()
     forget()
 
 
@@ -70,11 +72,25 @@ def test_a_lost_name_refuses_only_its_features(name, lose, usual_weights):
             EnvironmentProblem, match=rf"^{feature} is not .*torch 2\.99\.0.* tested with torch 2\.8 to"
         ):
             internals.require(feature)
-    if internals.TRAINING not in needed_by:
-        with warnings.catch_warnings(record=True) as notes:
-            warnings.simplefilter("always")
-            assert [trained(), trained(read_gradients=False)] == usual_weights
-        assert sum("_renamed" in str(note.message) for note in notes) <= 1
+    with warnings.catch_warnings(record=True) as notes:
+        warnings.simplefilter("always")
+        assert [trained(), trained(read_gradients=False)] == usual_weights
+    assert sum("_renamed" in str(note.message) for note in notes) <= 1
+
+
+@pytest.mark.filterwarnings("ignore:.*_renamed")
+def test_without_callbacks_of_the_engine_a_failed_pass_is_still_discarded(lose):
+    lose("queue_callback")
+    unwrapped, model = torch.autograd.backward, torch.nn.Linear(1, 1, bias=False)
+    hpctrain.distribute(model, torch.optim.SGD(model.parameters()), group=hpctrain.Group(Solo()))
+    failing = torch.ones(1, requires_grad=True) * 5
+    failing.register_hook(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        model(failing).backward()
+    model(torch.ones(1)).backward()
+    assert model.weight.grad.item() == 1
+    with pytest.raises(EnvironmentProblem, match=r"call loss\.backward"):
+        unwrapped(model(torch.ones(1)))
 
 
 def test_replicas_do_not_need_the_tables_of_the_compiler(monkeypatch, usual_weights):
