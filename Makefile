@@ -94,7 +94,7 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs resilience slurm manual system)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs faults resilience slurm manual system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
 $(PARTS): $(SLOW_READY) emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
@@ -130,9 +130,13 @@ JOBS := tests/system/train/test_model_jobs.py tests/system/train/test_tuning_job
 test-all-jobs:  ## the packaged jobs reach their figures; downloads three models
 	$(IN_VENV) $(SYSTEM) -m slow $(JOBS)
 
+FAULTS := tests/system/resilience/test_faults_around_saves.py
+test-all-faults:  ## 1,000 kills, power cuts and failing disks around saves
+	$(IN_VENV) $(SYSTEM) -m slow $(FAULTS)
+
 RESILIENCE := $(addprefix tests/system/,checkpoint data resilience security)
 test-all-resilience:  ## kills, stalls, outages and lost runs
-	$(IN_VENV) $(SYSTEM) -m slow $(RESILIENCE)
+	$(IN_VENV) $(SYSTEM) -m slow $(RESILIENCE) --ignore $(FAULTS)
 
 SLURM := $(addprefix tests/system/,launch slurm)
 test-all-slurm:  ## launchers, several hosts and Slurm; needs root
