@@ -149,6 +149,7 @@ def test_replicas_of_stages_may_lie_on_nodes_differently(
     plan.close()
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("library", ["torch", "numpy", "cupy"])
 @pytest.mark.parametrize("shard", SHARDS)

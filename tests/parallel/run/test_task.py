@@ -361,6 +361,7 @@ def test_classes_are_divided_also_for_a_metric(folder):
     assert_same(fit(Divided(), folder, "training.clip_norm=0.5", "parallel.tensor=2"), plain(Divided()))
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize("axis", ["pipeline", "tensor"])

@@ -100,6 +100,7 @@ def test_a_forecast_changes_neither_the_task_nor_its_results(group, folder, axis
     assert len(summary["block_costs"]["blocks"]) == (3 if axis == "pipeline" and group.size > 1 else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.most_ranks(2)
 @pytest.mark.parametrize(

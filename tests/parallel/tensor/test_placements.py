@@ -399,6 +399,7 @@ def test_with_16_bits_updates_are_those_of_32(group: Group) -> None:
         assert (its - expected[name]).norm() <= 2 * lost + 0.02 * expected[name].norm(), name
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
 def test_stages_share_out_their_layers(group: Group, schedule: str) -> None:

@@ -58,6 +58,7 @@ def restore_handlers(request, *_):
         signal.signal(number, handler)
 
 
+@pytest.mark.quick_cases(8)
 @pytest.mark.parametrize(
     ("rank", "words", "code", "starts"),
     [
