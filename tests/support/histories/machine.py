@@ -190,7 +190,8 @@ class Operator(RuleBasedStateMachine):
             line.best_in_backup = 0
         if line.is_finished:
             assert visit.last_step in checkpoints_in(line.dir)
-        if line.is_finished and self.is_mounted:
+        # A stop request in the last step ends the wait for a slow copy.
+        if line.is_finished and self.is_mounted and not visit.run.stop_request.signal:
             line.backed_up = visit.last_step
             if best_step(line) in checkpoints_in(line.dir):
                 line.best_in_backup = best_step(line)
