@@ -94,7 +94,7 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs faults resilience slurm manual system)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs faults resilience launch slurm manual system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
 $(PARTS): $(SLOW_READY) emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
@@ -138,8 +138,12 @@ RESILIENCE := $(addprefix tests/system/,checkpoint data resilience security)
 test-all-resilience:  ## kills, stalls, outages and lost runs
 	$(IN_VENV) $(SYSTEM) -m slow $(RESILIENCE) --ignore $(FAULTS)
 
-SLURM := $(addprefix tests/system/,launch slurm)
-test-all-slurm:  ## launchers, several hosts and Slurm; needs root
+LAUNCH := tests/system/launch
+test-all-launch:  ## launchers, long messages, and up to 64 ranks on several hosts; needs root
+	$(IN_VENV) $(SYSTEM) -m slow $(LAUNCH)
+
+SLURM := tests/system/slurm
+test-all-slurm:  ## batch jobs, preemption and lost nodes; needs root
 	$(IN_VENV) $(SYSTEM) -m slow $(SLURM)
 
 MANUAL := $(addprefix tests/system/,commands compat examples package)
@@ -147,7 +151,7 @@ test-all-manual:  ## commands, examples, the manual and the installed wheel
 	$(IN_VENV) $(SYSTEM) -m slow $(MANUAL)
 
 test-all-system:  ## all other slow launches: strategies, scripts, memory, limits
-	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(SLURM) $(MANUAL))
+	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(LAUNCH) $(SLURM) $(MANUAL))
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)

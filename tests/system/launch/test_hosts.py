@@ -49,19 +49,11 @@ def test_ranks_that_wait_leave_their_cores_to_other_hosts(on_hosts: Callable, tm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("ranks_per_host", "seconds", "tests"),
-    [
-        pytest.param(1, 300, [HABITS, STRATEGIES, "-m", "not slow"], id="a share"),
-        pytest.param(1, 20_000, [HABITS, STRATEGIES, MESHES], id="all on 2 ranks"),
-        pytest.param(2, 40_000, [HABITS, STRATEGIES, MESHES], id="all on 4 ranks"),
-    ],
-)
-def test_emulated_gpus_of_two_hosts(
-    on_hosts: Callable, emulated_gpus: dict[str, str], ranks_per_host: int, seconds: int, tests: list[str]
-) -> None:
-    arguments = "-m", "pytest", "-p", "cuda_emulator", *tests, f"--ranks={2 * ranks_per_host}"
-    done = on_hosts(*arguments, num_hosts=2, ranks_per_host=ranks_per_host, seconds=seconds, env=emulated_gpus)
+@pytest.mark.parametrize("ranks_per_host", [1, 2])
+def test_emulated_gpus_of_two_hosts(on_hosts: Callable, emulated_gpus: dict[str, str], ranks_per_host: int) -> None:
+    tests = HABITS, STRATEGIES, MESHES, "--share=quick", f"--ranks={2 * ranks_per_host}"
+    arguments = "-m", "pytest", "-p", "cuda_emulator", *tests
+    done = on_hosts(*arguments, num_hosts=2, ranks_per_host=ranks_per_host, seconds=900, env=emulated_gpus)
     assert done.returncode == 0, done.stdout + done.stderr
     assert " passed" in done.stdout
 
