@@ -154,27 +154,11 @@ class LoopModule:
 
     @cached_property
     def _blocks(self) -> ModuleBlocks:
-        """With dropout that is the same for any mesh. With example inputs, the module need not list them."""
-        from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
+        """With dropout that is the same for any mesh."""
+        from hpctrain.parallel.pipeline.torch_block_trials import find_blocks
 
-        module = self._module
-        convert_dropout(module, self._seed)
-        if lists_blocks(module):
-            from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
-
-            return ModuleBlocks(module)
-        from hpctrain.parallel.passes.torch_keyed_draws import in_trial
-        from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
-        from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
-
-        if not len(self._inputs):
-            raise ModelError(
-                f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
-                "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
-                "return [self.embedding, *self.layers, self.head]"
-            )
-        with standing_in(module), trial_passes():
-            return in_trial(lambda: ForwardBlocks(module, self._inputs))
+        convert_dropout(self._module, self._seed)
+        return find_blocks(self._module, self._inputs)
 
     @property
     def _is_one_block(self) -> bool:
@@ -217,15 +201,11 @@ class LoopModule:
 
     def check_blocks(self, *, same_bits: bool) -> None:
         """Blocks that were found by a pass have been checked in it."""
+        from hpctrain.parallel.pipeline.torch_block_trials import check_listed_blocks
         from hpctrain.parallel.pipeline.torch_blocks import lists_blocks
 
-        given = [*tensors_in(self._inputs)]
-        if lists_blocks(self._module) and len(given) == 1:
-            from hpctrain.parallel.passes.torch_keyed_draws import in_trial
-            from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
-
-            with standing_in(self._module), trial_passes():
-                in_trial(lambda: self._blocks.check(given[0], same_bits=same_bits))
+        if lists_blocks(self._module):
+            check_listed_blocks(self._module, self._blocks, self._inputs, same_bits=same_bits)
 
     def free_others(self, stage: Stage) -> None:
         """Unless the user's code refers to them."""
@@ -303,19 +283,11 @@ class LoopModule:
 
     def _checked_stage(self, chunks: Mapping[int, range]) -> Stage:
         """Raises ModelError before any rank changes its optimizers."""
-        from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
-        from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+        from hpctrain.parallel.pipeline.torch_block_trials import check_stage
 
         stage = self._cut(chunks)
         check_weights(stage, self.names, chunks)
-        if isinstance(self._blocks, ForwardBlocks):
-            from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
-
-            with trial_passes():
-                self._blocks.try_out(stage.chunks, chunks)
-        elif next(tensors_in(self._inputs), None) is None:
-            for chunk in stage.chunks.values():
-                refuse_mixing(chunk)
+        check_stage(self._blocks, stage, chunks, self._inputs)
         return stage
 
     def take_over(self, *, shows_wholes: bool) -> SplitLayers | None:

@@ -1,0 +1,50 @@
+"""Passes with example inputs that find the blocks of a user's module, and check them and the stages made of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from hpctrain.errors import ModelError
+from hpctrain.parallel.divisible import Stage
+from hpctrain.parallel.passes.torch_keyed_draws import in_trial
+from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks, lists_blocks
+from hpctrain.parallel.pipeline.torch_forward_blocks import ForwardBlocks
+from hpctrain.parallel.pipeline.torch_module_chunk import trial_passes
+from hpctrain.parallel.pipeline.torch_stage_checks import refuse_mixing
+from hpctrain.torch_support.tracing.torch_deferred_init import standing_in
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
+
+
+def find_blocks(module: torch.nn.Module, inputs: Any) -> ModuleBlocks:
+    """With example inputs, the module need not list them. Raises ModelError."""
+    if lists_blocks(module):
+        return ModuleBlocks(module)
+    if not len(inputs):
+        raise ModelError(
+            f"a {type(module).__name__} does not define where it can be cut into stages: pass example inputs, "
+            "distribute(..., example_inputs=(inputs[:2],)), or add a method such as def pipeline_blocks(self): "
+            "return [self.embedding, *self.layers, self.head]"
+        )
+    with standing_in(module), trial_passes():
+        return in_trial(lambda: ForwardBlocks(module, inputs))
+
+
+def check_listed_blocks(module: torch.nn.Module, blocks: ModuleBlocks, inputs: Any, *, same_bits: bool) -> None:
+    """Raise ModelError unless the blocks compute what the module does. Only a single input can show that."""
+    given = [*tensors_in(inputs)]
+    if len(given) == 1:
+        with standing_in(module), trial_passes():
+            in_trial(lambda: blocks.check(given[0], same_bits=same_bits))
+
+
+def check_stage(blocks: ModuleBlocks, stage: Stage, chunks: Mapping[int, range], inputs: Any) -> None:
+    """Raise ModelError if the stage, which has these `chunks` of the blocks, cannot compute its part."""
+    if isinstance(blocks, ForwardBlocks):
+        with trial_passes():
+            blocks.try_out(stage.chunks, chunks)
+    elif next(tensors_in(inputs), None) is None:
+        for chunk in stage.chunks.values():
+            refuse_mixing(chunk)
