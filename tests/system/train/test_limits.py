@@ -22,10 +22,10 @@ slow = pytest.mark.slow
 def limited(launch: Callable, tmp_path: Path) -> Callable[..., Any]:
     """Runs a command of hpctrain under `ulimit`; a process that needs more time is killed."""
 
-    def limited(command: str, settings: str, ranks: int = 0, kilobytes: int = 4_000_000) -> Any:
+    def limited(command: str, settings: str, ranks: int = 0, seconds: int = 10) -> Any:
         (tmp_path / "job.toml").touch()
         line = shlex.join(["python", "-m", f"hpctrain.{command}", "job.toml", *JOB.split(), *settings.split()])
-        script = f"cd {shlex.quote(str(tmp_path))}; ulimit -c 0 -v {kilobytes} -t 10; exec {line}"
+        script = f"cd {shlex.quote(str(tmp_path))}; ulimit -c 0 -v 4000000 -t {seconds}; exec {line}"
         done = launch("bash", "-c", script, timeout=600, **({"ranks": ranks} if ranks else {}))
         assert "Traceback" not in done.stderr
         return done
@@ -90,7 +90,7 @@ def test_an_allocation_that_fails_later_is_explained(limited: Callable) -> None:
     ],
 )
 def test_plan_answers_up_to_the_limits(limited: Callable, settings: str, words: str) -> None:
-    done = limited("plan", settings)
+    done = limited("plan", settings, seconds=60)  # the largest take 15 s of a slow core
     assert done.returncode == 0, done.stderr
     assert words in done.stdout
     assert len(done.stdout) < 100_000
