@@ -94,7 +94,8 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated jobs faults resilience launch slurm manual system)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated)
+PARTS += $(addprefix test-all-,jobs faults resilience launch slurm manual limits system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
 $(PARTS): $(SLOW_READY) emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
@@ -150,8 +151,12 @@ MANUAL := $(addprefix tests/system/,commands compat examples package)
 test-all-manual:  ## commands, examples, the manual and the installed wheel
 	$(IN_VENV) $(SYSTEM) -m slow $(MANUAL)
 
-test-all-system:  ## all other slow launches: strategies, scripts, memory, limits
-	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(LAUNCH) $(SLURM) $(MANUAL))
+LIMITS := $(addprefix tests/system/,parallel/test_model_larger_than_a_rank.py train/test_limits.py train/test_memory.py)
+test-all-limits:  ## models that no rank can hold, and settings at their limits
+	$(IN_VENV) $(SYSTEM) -m slow $(LIMITS)
+
+test-all-system:  ## all other slow launches: strategies, scripts, many samples
+	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(LAUNCH) $(SLURM) $(MANUAL) $(LIMITS))
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)
