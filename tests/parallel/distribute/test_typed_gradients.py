@@ -283,8 +283,10 @@ def test_the_norm_is_that_before_clipping_and_changes_nothing(
 
 
 @pytest.mark.filterwarnings("ignore:no gradient of")
-@pytest.mark.parametrize("mesh", ["shard=gradients", "tensor", "stages"])
+@pytest.mark.parametrize("mesh", ["shard=gradients", pytest.param("tensor", marks=pytest.mark.most_ranks(3)), "stages"])
 def test_a_norm_on_one_rank_alone_is_refused_on_all(group: Group, mesh: str) -> None:
+    """With replicas of split layers it ends the job instead: see habits/refused_on_some_ranks.txt."""
+
     def log_and_step(loop: Loop) -> None:
         if group.rank == 0:
             get_total_norm(loop.gradients)
