@@ -121,7 +121,8 @@ class Trained:
 
 def train(world: World, text: Path, overrides: Sequence[str]) -> Trained:
     """A few steps of the small GPT. All ranks of the world; raises InputError, on all of them, for what is refused."""
-    job = load_job(None, [*JOB, f"data.path={text}", *overrides])
+    order = f"parallel.order=[{','.join(Parallel().full_order)}]"  # naming it allows split layers between nodes
+    job = load_job(None, [*JOB, order, f"data.path={text}", *overrides])
     trainer = build_trainer(job, run_of(job, world))
     synchronizer, losses, norms = trainer.synchronizer, [], []
     with closing(trainer.train_loader.epoch(0)) as batches:
