@@ -34,6 +34,7 @@ class Watchdog:
         self._watch: StallWatch | None = None
         self._temporary: Path | None = None
         self._after_loss: Then | None = None
+        self._flights: NodeFlights | None = None
         atexit.register(self._close_nccl, os.getpid())  # runs after the stall watch has seen all ranks end
 
     def watch_stalls(self, comm: Communicator, seconds: float, then: Then, log: Path | None = None) -> None:
@@ -65,7 +66,7 @@ class Watchdog:
         is_first, self._after_loss = self._after_loss is None, then
         if local_process() is None and is_first:
             watch = PeerWatch(node, self.recorder.rank, self.recorder.size)
-            watch.begin(lambda loss: _can_communicate() and (self._after_loss or then)(loss))
+            watch.begin(lambda loss: _can_communicate() and (self._after_loss or then)(loss), self._copy_flights)
 
     def record_to_temporary_file(self) -> None:
         """Record to a temporary file, which is removed when the process ends normally."""
@@ -84,9 +85,13 @@ class Watchdog:
 
     def record_on_node(self, node: Communicator, copy: Path) -> NodeFlights:
         """The same in the memory of the node. All its ranks; raises SharedMemoryError."""
-        flights = NodeFlights(node, self.recorder, copy)
+        self._flights = NodeFlights(node, self.recorder, copy)
         self._forget(os.getpid())
-        return flights
+        return self._flights
+
+    def _copy_flights(self) -> None:
+        if self._flights and not self._flights.is_closed:
+            self._flights.copy()
 
     def _close_nccl(self, pid: int) -> None:
         """In the same order on all ranks, because they wait for each other."""

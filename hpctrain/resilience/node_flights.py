@@ -56,6 +56,11 @@ class NodeFlights:
         self._seen = self._num_still = 0
         self._lock, self._closed = threading.Lock(), threading.Event()
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether its run is over."""
+        return self._closed.is_set()
+
     def begin(self, stall_seconds: float) -> None:
         """The first rank copies now and then. It, or else the last, also does so before a stall is reported."""
 

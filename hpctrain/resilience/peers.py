@@ -46,34 +46,41 @@ class PeerWatch:
                 self._process = pidfd_open(self._pid)
         self._owner = os.getpid()
 
-    def begin(self, then: Callable[[CommunicationError], object]) -> None:
-        """Watch from now on, in a thread, where `then` is called if the other rank is lost."""
+    def begin(self, then: Callable[[CommunicationError], object], at_once: Callable[[], object] = lambda: None) -> None:
+        """Watch from now on, in a thread, where `then` is called if the other rank is lost.
+
+        `at_once` is called first, as soon as that rank has ended without a word. On several nodes there may be no time
+        for more: Open MPI aborts a rank whose connection breaks, and then ends all others within milliseconds.
+        """
         _WATCHES.append(self)
         atexit.register(self.set_state, _HAS_LEFT)
         if self._process >= 0:
-            threading.Thread(target=self._run, args=(then,), name="hpctrain peer watch", daemon=True).start()
+            threading.Thread(target=self._run, args=(then, at_once), name="hpctrain peer watch", daemon=True).start()
 
     def set_state(self, state: int) -> None:
         """Tell the rank that watches this one that it has left, or has reported an error."""
         if self._owner == os.getpid():  # and not a process that was forked from it
             self._mine[0] = max(state, self._mine[0])
 
-    def _run(self, then: Callable[[CommunicationError], object]) -> None:
+    def _run(self, then: Callable[[CommunicationError], object], at_once: Callable[[], object]) -> None:
         ending = select.poll()  # `select.select` refuses descriptors from 1024
         ending.register(self._process, select.POLLIN)
         ending.poll()
         os.close(self._process)
+        if not self._its[0]:
+            at_once()
         time.sleep(_SECONDS_TO_END_TOO)
         if self._its[0] or any(state[0] == _HAS_REPORTED for state in self._states):
             return
         self.set_state(_HAS_REPORTED)
         who = f"rank {self._rank} of {self._size} (process {self._pid}) on {socket.gethostname()}"
-        then(
-            CommunicationError(
-                f"{who} ended without an error message: it was killed, or crashed in compiled code. It may "
-                "have run out of memory: see dmesg, and the memory limit of the container or job"
-            )
+        message = (
+            f"{who} ended without an error message: it was killed, or crashed in compiled code. It may "
+            "have run out of memory: see dmesg, and the memory limit of the container or job"
         )
+        if len(self._states) < self._size:
+            message += ". Look on the other nodes too: MPI also ends a rank that was connected to a lost one"
+        then(CommunicationError(message))
 
 
 def _pid_namespace() -> str:

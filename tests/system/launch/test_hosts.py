@@ -89,12 +89,7 @@ def test_a_stopped_run_continues_on_fewer_hosts(
 def test_the_last_calls_of_a_lost_rank_leave_its_host(
     on_hosts: Callable, launch: Callable, tmp_path: Path, signal: str
 ) -> None:
-    def calls_of_lost_rank(run_dir: Path) -> str:
-        settings = f"run.dir={run_dir}", "comm.stall_seconds=20", "comm.stall_action=stop"
-        assert on_hosts(SIGNALLED, signal, *TINY, *settings, num_hosts=2, ranks_per_host=2, seconds=200).returncode
-        shown = launch("python", "-m", "hpctrain.flight", str(run_dir)).stdout
-        return shown.partition("\nrank 2 of 4")[2].partition("\nrank 3 of 4")[0]
-
-    # After a kill, mpirun leaves the neighbour under a second for the copy, and other tests may have the cores then.
-    attempts = range(3 if signal == "SIGKILL" else 1)
-    assert any("last call" in calls_of_lost_rank(tmp_path / str(attempt)) for attempt in attempts)
+    settings = f"run.dir={tmp_path}/run", "comm.stall_seconds=20", "comm.stall_action=stop"
+    assert on_hosts(SIGNALLED, signal, *TINY, *settings, num_hosts=2, ranks_per_host=2, seconds=200).returncode
+    shown = launch("python", "-m", "hpctrain.flight", f"{tmp_path}/run").stdout
+    assert "last call" in shown.partition("\nrank 2 of 4")[2].partition("\nrank 3 of 4")[0]

@@ -7,6 +7,7 @@ import queue
 import subprocess
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -54,6 +55,17 @@ def test_a_rank_that_was_killed_is_named(other: subprocess.Popen) -> None:
     other.kill()
     assert f"rank 5 of 8 (process {other.pid}) on " in str(losses.get(timeout=60))
     assert node.words[0][0] > 0  # so that nobody else reports the end of this one
+
+
+def test_records_are_saved_before_the_wait_for_other_ends(other, monkeypatch):
+    events = queue.SimpleQueue()
+    monkeypatch.setattr(peers, "time", SimpleNamespace(sleep=lambda _: events.put("waited")))
+    PeerWatch(Node(other.pid), 4, 8).begin(events.put, lambda: events.put("saved"))
+    (thread,) = [thread for thread in threading.enumerate() if thread.name == "hpctrain peer watch"]
+    other.kill()
+    thread.join(60)
+    assert [events.get_nowait(), events.get_nowait()] == ["saved", "waited"]
+    assert "other nodes too" in str(events.get_nowait())
 
 
 def test_a_process_with_many_open_files_notices_too(other: subprocess.Popen, monkeypatch: pytest.MonkeyPatch) -> None:
