@@ -27,6 +27,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
+from hpctrain.parallel.pipeline.torch_input_hooks import hooked_inputs, without_layer
 from hpctrain.parallel.pipeline.torch_other_stages import filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
@@ -273,7 +274,26 @@ class _SingleLayers:
                         raise _Unlike(
                             f'layer {number} of "{self._path}" needs more than one tensor from those before it{mode}'
                         )
+        for number, layer in enumerate(layers):
+            others = (*needed[:number], *needed[number + 1 :])
+            if any(parameter.requires_grad for other in others for parameter in other & needed[number]):
+                self._check_hooks(number, layer, passes[1])
         return needed
+
+    @torch.enable_grad()
+    def _check_hooks(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
+        """Raise ModelError if the layer hooks an input that others use too; only then the whole module is computed."""
+        given = like.given[self._path]
+        inputs, x = each_tensor((given[0], given[number]), torch.clone)
+        with tolerating_errors():
+            hooked = hooked_inputs(layer, partial(self._chunk(number, like).compute, x))
+            if hooked and _used_for(*without_layer(layer, hooked, partial(call_with, self._module, inputs))):
+                raise ModelError(
+                    f'layer {number} of "{self._path}" changes the gradient of an input with register_hook(), but '
+                    "other stages would use that input without the hook. If it is meant for this layer alone, write "
+                    "x = x.clone() before it; otherwise use shard=... or tensor=... instead of pipeline=..."
+                )
+        self._restore()
 
     def _check_alone(self, passes: Sequence[_WholePass]) -> None:
         """Raise ModelError if the outputs for the first sample are others without the other samples."""

@@ -161,6 +161,12 @@ def gradient_reversal(model, optimizer, loop):
     loop.train()
 
 
+@habit(model=partial(LongSkip, block=HooksItsInput))
+def gradient_reversal_of_a_skip(model, optimizer, loop):
+    """A block that adds a hook to activations that also skip stages."""
+    loop.train()
+
+
 class Carries(nn.Module):
     def __init__(self, layer):
         super().__init__()

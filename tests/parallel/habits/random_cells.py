@@ -42,6 +42,8 @@ def _module(seed: int, kind: str, blocks: list[str], width: int) -> nn.Module:
         block = model.blocks[number] = _BLOCKS[name](width)
         hidden = width + random.choice((0, 1, 3))  # which two ranks divide unevenly
         block.up, block.down = nn.Linear(width, hidden), nn.Linear(hidden, width, bias=random.random() < 0.7)
+        if name == "multihead_attention":  # the bias of keys has no gradient: at 0, rounding would decide its sign
+            nn.init.constant_(block.attention.in_proj_bias, 0.1)
         block.activation = random.choice(_ACTIVATIONS)()
     model.blocks[2] = random.choice(_CHEAP_BLOCKS)(width)
     model.blocks.extend(Gain(width) for _ in range(random.randrange(3)))
@@ -62,12 +64,13 @@ def random_cell(seed: int) -> Cell:
         draw = random.random()  # most seeds keep their habit when others are added
         habit = habits[np.argmax([Random(f"{draw} {habit.name}").random() for habit in habits])]
         kind, blocks = random.choice([*_MODELS]), random.choices([*_BLOCKS], k=2)
+        of_both = ["gradient_reversal_of_a_skip"] if (kind, blocks[0]) == ("long_skip", "gradient_reversal") else []
         combined = replace(
             habit,
             name=f"random_{seed}",
             model=partial(_module, seed, kind, blocks),
             settings={"bucket_bytes": random.choice((64, 2000, 2**22)), "micro_batches": random.choice((2, 4))},
-            sources=(habit.name, kind, *blocks),
+            sources=(habit.name, kind, *blocks, *of_both),
         )
         cell = Cell(combined, mesh_of(seed), width, nodes)
         if cell.is_in(refusals.read(refusals.ON_SOME_RANKS)):

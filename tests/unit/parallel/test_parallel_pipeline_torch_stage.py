@@ -323,3 +323,40 @@ def test_models_of_bfloat16_can_be_cut_into_stages() -> None:
     model = torch.nn.Sequential(*(torch.nn.Linear(4, 4, dtype=torch.bfloat16) for _ in range(2)))
     inputs = (torch.ones(2, 4, dtype=torch.bfloat16),)
     assert len([*stage_of(model, "auto", 0, inputs).model.parameters()]) == 2
+
+
+class Hooking(torch.nn.Module):
+    def __init__(self, hook, clones):
+        super().__init__()
+        self.linear, self.hook, self.clones = torch.nn.Linear(3, 3), hook, clones
+
+    def forward(self, x):
+        x = x.clone() if self.clones else x
+        if x.requires_grad:
+            x.register_hook(self.hook)
+        return self.linear(x)
+
+
+class SharedStem(torch.nn.Module):
+    """Its end uses the activations of the stem, or only its weights."""
+
+    def __init__(self, hook=torch.neg, clones=False, skips=True):
+        super().__init__()
+        self.stem, self.skips = torch.nn.Linear(3, 3), skips
+        self.layers = torch.nn.Sequential(Hooking(hook, clones), Hooking(hook, clones))
+
+    def forward(self, x):
+        first = self.stem(x)
+        last = self.layers(first)
+        return last * first if self.skips else self.stem(last)
+
+
+@pytest.mark.parametrize("hook", [torch.neg, lambda gradient: gradient.clamp(-1, 1)], ids=["reverses", "clamps"])
+def test_a_hook_on_activations_that_skip_stages_is_refused(hook):
+    with pytest.raises(ModelError, match='layer 0 of "layers" changes the gradient of an input'):
+        stage_of(SharedStem(hook), [1], 0, (torch.randn(2, 3),))
+
+
+@pytest.mark.parametrize("change", [{"hook": lambda _: None}, {"clones": True}, {"skips": False}])
+def test_hooks_that_change_no_gradient_of_other_stages_are_allowed(change):
+    assert [*stage_of(SharedStem(**change), [1], 0, (torch.randn(2, 3),)).chunks] == [0]
