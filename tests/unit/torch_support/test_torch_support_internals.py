@@ -23,6 +23,11 @@ def forget():
         function.cache_clear()
 
 
+def undo(patch):
+    for call in patches._applied.pop(patch, ()):
+        call()
+
+
 @pytest.fixture
 def lose(monkeypatch, usual_weights):
     """Names that files bind when they are imported are lost only in tests/system/test_lost_names.py."""
@@ -33,9 +38,9 @@ def lose(monkeypatch, usual_weights):
         entry = internals.NAMES[name]
         monkeypatch.setitem(internals.NAMES, name, replace(entry, path=f"{entry.path}_renamed"))
 
+    undo(patches.ASSIGNMENTS)  # of earlier tests; a torch without its name would never have got it
     yield lose
-    for undo in patches._applied.pop(patches.BACKWARD, ()):
-        undo()
+    undo(patches.BACKWARD)
     forget()
 
 
