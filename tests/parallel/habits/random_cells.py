@@ -33,7 +33,8 @@ _MODELS = {
 }
 """Both by the habit that has them alone."""
 _ACTIVATIONS = (nn.Tanh, nn.GELU, nn.Softplus, partial(nn.SiLU, inplace=True))
-_CHEAP_BLOCKS = (Gain, nn.LayerNorm, nn.RMSNorm)
+# With its own tiny eps, RMSNorm would cancel a gate before it, and the check of placements refuses a gradient of 0.
+_CHEAP_BLOCKS = (Gain, nn.LayerNorm, partial(nn.RMSNorm, eps=1e-3))
 
 
 def _module(seed: int, kind: str, blocks: list[str], width: int) -> nn.Module:
