@@ -90,6 +90,7 @@ _LAUNCHERS = (
     ("PMIx", "PMIX_RANK", "", "", ""),
     ("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"),
 )
+_OF_TORCHRUN = _LAUNCHERS[-1][1:]
 # Further variables that identify a launcher, since other programs use or leave its rank variable.
 # A batch script has SLURM_PROCID=0 and SLURM_NTASKS, but no step; srun --mpi=pmi2 sets PMI_RANK, as Hydra does.
 _PROOFS = {"mpiexec (Hydra)": "MPI_LOCALRANKID", "srun": "SLURM_STEP_ID", "torchrun": "TORCHELASTIC_RUN_ID"}
@@ -382,9 +383,8 @@ def set_torchrun_variables(launcher: Launcher, environ: MutableMapping[str, str]
 
     A process without a launcher gets none, because some libraries only start further processes without them.
     """
-    _, *variables = _LAUNCHERS[-1]
     values = launcher.rank, launcher.size, launcher.local_rank, launcher.local_size
-    for name, value in zip(variables, values, strict=True):
+    for name, value in zip(_OF_TORCHRUN, values, strict=True):
         if launcher.launched and value is not None:
             environ.setdefault(name, str(value))
 
@@ -480,11 +480,10 @@ def allocated_cores(environ: Mapping[str, str] = os.environ) -> int | None:
 
 def without_launcher(environ: Mapping[str, str] = os.environ, *, transports: bool = False) -> dict[str, str]:
     """The environment for a child process that is not a rank of this job; with Open MPI's `transports`, or without."""
-    _, *of_torchrun = _LAUNCHERS[-1]
     kept = {
         name: value
         for name, value in environ.items()
-        if not name.startswith(_LAUNCHER_PREFIXES) and name not in of_torchrun
+        if not name.startswith(_LAUNCHER_PREFIXES) and name not in _OF_TORCHRUN
     }
     return kept if transports else kept | _ALONE
 

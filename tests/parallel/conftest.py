@@ -214,7 +214,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 
 def _sleep_until_all_end(everybody: Group) -> None:
-    """For minutes, in which the frequent polls of `idle_barrier` would take a tenth of the cores."""
+    """For minutes, in which the frequent polls of `idle_barrier` would slow the ranks that still test."""
     if everybody.comm.native is None:
         everybody.comm.idle_barrier()
         return
