@@ -27,7 +27,7 @@ from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
-from hpctrain.parallel.pipeline.torch_input_hooks import hooked_inputs, without_layer
+from hpctrain.parallel.pipeline.torch_input_hooks import hooked_inputs, nonlinear_hooks_before, without_layer
 from hpctrain.parallel.pipeline.torch_other_stages import filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
@@ -274,14 +274,33 @@ class _SingleLayers:
                         raise _Unlike(
                             f'layer {number} of "{self._path}" needs more than one tensor from those before it{mode}'
                         )
-        for number, layer in enumerate(layers):
-            others = (*needed[:number], *needed[number + 1 :])
-            if any(parameter.requires_grad for other in others for parameter in other & needed[number]):
-                self._check_hooks(number, layer, passes[1])
+        self._check_hooks(layers, needed, passes[1])
         return needed
 
     @torch.enable_grad()
-    def _check_hooks(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
+    def _check_hooks(self, layers: list[torch.nn.Module], needed: list[set[torch.Tensor]], like: _WholePass) -> None:
+        """Only layers that need the same trained parameters can compute the same tensor with a gradient."""
+        for number, layer in enumerate(layers):
+            others = (*needed[:number], *needed[number + 1 :])
+            if any(parameter.requires_grad for other in others for parameter in other & needed[number]):
+                self._check_hooks_of_layer(number, layer, like)
+                if number:
+                    self._check_hooks_of_module(number, layer, like)
+
+    def _check_hooks_of_module(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
+        """Raise ModelError if this later layer needs an early tensor whose hook must get the whole gradient."""
+        x = each_tensor(like.given[self._path][number], lambda tensor: tensor.detach().clone())
+        with tolerating_errors():
+            result, hooked = nonlinear_hooks_before(layer, partial(self._chunk(number, like).compute, x))
+            if hooked and _used_for(result, hooked):
+                raise ModelError(
+                    f"{type(self._module).__name__}.forward clamps or normalizes, with register_hook(), the gradient "
+                    f'of a tensor that skips to layer {number} of "{self._path}", but each stage would give the hook '
+                    "only its share of that gradient: use shard=... or tensor=... instead of pipeline=..."
+                )
+        self._restore()
+
+    def _check_hooks_of_layer(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
         """Raise ModelError if the layer hooks an input that others use too; only then the whole module is computed."""
         given = like.given[self._path]
         inputs, x = each_tensor((given[0], given[number]), torch.clone)

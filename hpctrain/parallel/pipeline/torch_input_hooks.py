@@ -1,7 +1,8 @@
-"""Finds a layer that changes, by `register_hook`, the gradient of an input that others use too.
+"""Finds calls of `register_hook` that would change the gradient of a tensor which several stages use.
 
-Each stage computes for itself what a module makes before its layers, such as a long skip connection. The hook would be
-on the tensor of one stage, and miss the gradients of the others.
+Each stage computes for itself what a module makes before its layers, such as a long skip connection. A hook that a
+layer adds would be on the tensor of one stage, and miss the gradients of the others. One that the module adds would get
+the share of each stage separately, which is right only if it is linear.
 """
 
 from __future__ import annotations
@@ -10,8 +11,12 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.overrides import TorchFunctionMode
 
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
+
+_Hook = Callable[[torch.Tensor], Any]
+_LARGE = 8192.0  # beyond the bounds of a hook that clamps, and exact in 16 bits
 
 
 def hooked_inputs(layer: torch.nn.Module, compute: Callable[[], Any]) -> set[int]:
@@ -33,11 +38,39 @@ def hooked_inputs(layer: torch.nn.Module, compute: Callable[[], Any]) -> set[int
     return hooked
 
 
-def _changes_gradient(hook: Callable[[torch.Tensor], Any], x: torch.Tensor) -> bool:
-    large = -1e4  # which a hook that clamps would change
-    gradient = torch.full_like(x, large)
-    result = hook(gradient)
-    return not torch.equal(gradient if result is None else result, torch.full_like(x, large))
+def _result(hook: _Hook, x: torch.Tensor, value: float) -> torch.Tensor:
+    """What the hook makes of a gradient that is `value` everywhere."""
+    gradient = torch.full_like(x, value)
+    result: torch.Tensor | None = hook(gradient)
+    return gradient if result is None else result
+
+
+def _changes_gradient(hook: _Hook, x: torch.Tensor) -> bool:
+    return any(not torch.equal(_result(hook, x, value), torch.full_like(x, value)) for value in (-_LARGE, _LARGE))
+
+
+def _is_linear(hook: _Hook, x: torch.Tensor) -> bool:
+    of_ones = _result(hook, x, 1.0)
+    return all(torch.allclose(_result(hook, x, value), of_ones * value) for value in (-_LARGE, _LARGE))
+
+
+class _AddedHooks(TorchFunctionMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.added: list[tuple[torch.Tensor, _Hook]] = []
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function is torch.Tensor.register_hook:
+            self.added.append(args)
+        return function(*args, **(kwargs or {}))
+
+
+def nonlinear_hooks_before(layer: torch.nn.Module, compute: Callable[[], Any]) -> tuple[Any, list[torch.Tensor]]:
+    """The result of `compute`, and the tensors that get a hook that is not linear before it calls the layer."""
+    early: list[tuple[torch.Tensor, _Hook]] = []
+    with _AddedHooks() as hooks, layer.register_forward_pre_hook(lambda *_: early.extend(hooks.added), prepend=True):
+        result = compute()
+    return result, [x for x, hook in early if not _is_linear(hook, x)]
 
 
 def without_layer(

@@ -351,7 +351,32 @@ class SharedStem(torch.nn.Module):
         return last * first if self.skips else self.stem(last)
 
 
-@pytest.mark.parametrize("hook", [torch.neg, lambda gradient: gradient.clamp(-1, 1)], ids=["reverses", "clamps"])
+class HookedStem(SharedStem):
+    def __init__(self, hook, skips):
+        super().__init__(lambda _: None, skips=skips)
+        self.hook = hook
+
+    def forward(self, x):
+        first = self.stem(x)
+        if first.requires_grad:
+            first.register_hook(self.hook)
+        last = self.layers(first)
+        return last * first.tanh() if self.skips else self.stem(last)
+
+
+CLAMPS = [lambda gradient: gradient.clamp(min=-1), lambda gradient: gradient.clamp(max=1)]
+
+
+@pytest.mark.parametrize("hook", [*CLAMPS, lambda gradient: gradient / gradient.norm()])
+def test_forward_may_clamp_only_a_gradient_that_one_stage_has_whole(hook):
+    inputs = (torch.randn(2, 3),)
+    with pytest.raises(ModelError, match=r"HookedStem\.forward clamps .* skips to layer 1"):
+        stage_of(HookedStem(hook, skips=True), [1], 0, inputs)
+    for accepted in HookedStem(hook, skips=False), HookedStem(lambda gradient: -0.3 * gradient, skips=True):
+        assert len([*stage_of(accepted, [1], 0, inputs).model.parameters()]) == 4
+
+
+@pytest.mark.parametrize("hook", [torch.neg, *CLAMPS])
 def test_a_hook_on_activations_that_skip_stages_is_refused(hook):
     with pytest.raises(ModelError, match='layer 0 of "layers" changes the gradient of an input'):
         stage_of(SharedStem(hook), [1], 0, (torch.randn(2, 3),))
