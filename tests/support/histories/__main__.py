@@ -27,7 +27,7 @@ class Search(Fewer):
 
 
 try:
-    check_histories(Search, 0, histories=100, moves=4)
+    check_histories(Search, 0, histories=500, moves=4)  # it ends at the first; 100 can miss a fault
 except AssertionError as error:
     print(str(error).partition("\n")[0], *error.__notes__, sep="\n")
     sys.exit(not re.match(pattern, str(error)))
