@@ -18,7 +18,7 @@ REACHED = {
     "digits_mlp": {"test_accuracy": 0.97},
     "digits_rnn": {"test_accuracy": 0.94},
     "functions_tree": {"test_accuracy": 0.99},
-    "pipeline_gpt": {"test_loss": 2.25},
+    "pipeline_gpt": {"test_loss": 2.3},  # one process: 2.230 on the files of Python 3.11.7, 2.266 on Debian's 3.11.2
     "stdlib_gpt": {"test_loss": 1.75},
     "stdlib_lstm": {"test_loss": 2.05},
     "stdlib_moe": {"test_loss": 2.2, "test_dropped_tokens": 0.05},
