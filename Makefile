@@ -94,7 +94,7 @@ SYSTEM = python -m pytest -n 3 --dist loadgroup -rfEs $(SLOWEST)
 test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
-PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated)
+PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated emulated-habits)
 PARTS += $(addprefix test-all-,jobs faults resilience launch slurm manual limits system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
@@ -125,7 +125,10 @@ test-all-habits:  ## each habit on each kind of mesh, and random modules
 
 test-all-emulated:  ## further cases on emulated GPUs and the stand-in for CuPy
 	$(IN_VENV) $(STAND_INS) python -m pytest -m "gpu and slow" tests/gpu
-	$(call EMULATED,$(ON_GPUS) tests/parallel/distribute/test_compositions.py --share=further)
+	$(call EMULATED,$(ON_GPUS) tests/parallel/distribute/test_compositions.py --share=further -k "not every_kind_of_mesh")
+
+test-all-emulated-habits:  ## each habit on 2 and on 4 emulated GPUs
+	$(call EMULATED,$(ON_GPUS) --share=further -k every_kind_of_mesh)
 
 JOBS := tests/system/train/test_model_jobs.py tests/system/train/test_tuning_jobs.py
 test-all-jobs:  ## the packaged jobs reach their figures; downloads three models
