@@ -12,6 +12,7 @@ from hpctrain.nn.tensor_axis import Operator, TensorAxis
 from hpctrain.torch_support import internals
 from hpctrain.torch_support.torch_autograd import eager, is_ordinary_backward, is_transformed
 
+_DEEPEST_LEVEL = 63  # of nested calls of torch's older vmap
 _IDENTITY = Operator()
 
 
@@ -93,7 +94,10 @@ def _apply_to_each(operator: Operator, stack: torch.Tensor) -> torch.Tensor:
 
 def _apply_to_batched_gradients(operator: Operator, x: torch.Tensor) -> torch.Tensor:
     """`is_grads_batched` and `vectorize` of `torch.autograd` use an older `vmap`, which has no rules for functions."""
-    level = internals.vmap_increment_nesting() - 1
-    internals.vmap_decrement_nesting()
-    stack = internals.remove_batch_dim(x, level, 0, 0)  # the size is only needed for a tensor without that dim
+    # torch counts the levels for each thread, and the backward pass of a GPU has its own: so ask the tensor. For a
+    # level that it lacks, the stack gets the given length of 0.
+    for level in range(_DEEPEST_LEVEL, 0, -1):
+        stack = internals.remove_batch_dim(x, level, 0, 0)
+        if len(stack):
+            break
     return internals.add_batch_dim(_apply_to_each(operator, stack), 0, level)  # type: ignore[no-any-return]

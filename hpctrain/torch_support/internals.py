@@ -113,8 +113,6 @@ NAMES = {
         lambda _: False,
         "built-in layers may fail with is_grads_batched=True",
     ),
-    "vmap_increment_nesting": PrivateName("torch._C:_vmapmode_increment_nesting", _SPLIT),
-    "vmap_decrement_nesting": PrivateName("torch._C:_vmapmode_decrement_nesting", _SPLIT),
     "add_batch_dim": PrivateName("torch:_add_batch_dim", _SPLIT),
     "remove_batch_dim": PrivateName("torch:_remove_batch_dim", _SPLIT),
     "is_wrapped": PrivateName("torch._C._functorch:is_functorch_wrapped_tensor", (DOMAIN,)),
