@@ -21,13 +21,19 @@ from math import nan
 from typing import Any, cast
 
 import torch
+from torch.utils.checkpoint import CheckpointError
 
 from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.errors import ModelError
 from hpctrain.nn.torch_dropout import key_dropout
 from hpctrain.parallel.pipeline.torch_blocks import ModuleBlocks
 from hpctrain.parallel.pipeline.torch_forward_chunk import ForwardChunk, LayerList
-from hpctrain.parallel.pipeline.torch_input_hooks import hooked_inputs, nonlinear_hooks_before, without_layer
+from hpctrain.parallel.pipeline.torch_input_hooks import (
+    changing_hooks_after,
+    hooked_inputs,
+    nonlinear_hooks_before,
+    without_layer,
+)
 from hpctrain.parallel.pipeline.torch_other_stages import filled
 from hpctrain.parallel.pipeline.torch_stage_checks import (
     are_alike,
@@ -275,6 +281,7 @@ class _SingleLayers:
                             f'layer {number} of "{self._path}" needs more than one tensor from those before it{mode}'
                         )
         self._check_hooks(layers, needed, passes[1])
+        self._check_late_hooks(layers, passes[1])
         return needed
 
     @torch.enable_grad()
@@ -286,6 +293,20 @@ class _SingleLayers:
                 self._check_hooks_of_layer(number, layer, like)
                 if number:
                     self._check_hooks_of_module(number, layer, like)
+
+    @torch.enable_grad()
+    def _check_late_hooks(self, layers: list[torch.nn.Module], like: _WholePass) -> None:
+        """Raise ModelError if the end of `forward` hooks a tensor that earlier layers have used."""
+        given = like.given[self._path]
+        inputs, x = each_tensor((given[0], given[-2]), lambda tensor: tensor.detach().clone())
+        with tolerating_errors():
+            _, hooked = changing_hooks_after(layers[-1], partial(self._chunk(len(layers) - 1, like).compute, x))
+            if hooked and _used_for(*changing_hooks_after(layers[-1], partial(call_with, self._module, inputs))):
+                raise ModelError(
+                    f'{type(self._module).__name__}.forward calls register_hook() after its "{self._path}", for a '
+                    "tensor that they have used, but earlier stages never reach that line: call it before the layers"
+                )
+        self._restore()
 
     def _check_hooks_of_module(self, number: int, layer: torch.nn.Module, like: _WholePass) -> None:
         """Raise ModelError if this later layer needs an early tensor whose hook must get the whole gradient."""
@@ -357,6 +378,12 @@ class _SingleLayers:
         with tolerating_errors():
             x = like.given[self._path][1].clone().requires_grad_()
             chunk = self._chunk(1, like)
+            if _recomputes_placeholder(chunk, x):
+                raise ModelError(
+                    f'a function that torch.utils.checkpoint computes again looks its layers up in "{self._path}", '
+                    "so it would miss the activations of the previous stage: pass each layer itself, as in "
+                    "checkpoint(layer, x, use_reentrant=False), or call checkpoint inside the layer"
+                )
             if not _used_for(chunk.compute(x), [x]) and not chunk.may_detach:
                 raise ModelError(
                     f'layer 1 of "{self._path}" returns no gradient to the previous one, which would not be trained: '
@@ -382,6 +409,23 @@ class _SingleLayers:
             for its in frozen:
                 its.requires_grad_(False)
             self._restore()
+
+
+def _recomputes_placeholder(chunk: ForwardChunk, x: torch.Tensor) -> bool:
+    """Whether the backward pass of the chunk, unlike its forward pass, uses what only other chunks have."""
+
+    def has_finite_gradient(result: Any) -> bool:
+        sums = [tensor.abs().sum() for tensor in tensors_in(result) if tensor.requires_grad]
+        return bool(torch.autograd.grad(sums, x)[0].isfinite().all())
+
+    with tolerating_errors():
+        result = chunk.compute(x)
+        if all(tensor.isfinite().all() for tensor in tensors_in(result)):
+            try:
+                return not has_finite_gradient(result) and has_finite_gradient(chunk.compute(x, 0.0))
+            except CheckpointError:
+                return True
+    return False
 
 
 def _used_for(results: Any, tensors: Sequence[torch.Tensor]) -> set[torch.Tensor]:

@@ -130,9 +130,10 @@ class ForwardChunk(ModuleChunk):
         layers: list[Any] = [*before.values()]
         instead = [*layers]
         self.__dict__["_has_begun"] = not begin
+        receiver: list[int] = []  # the number of the layer that gets x in this pass
         for number, call in enumerate(self.compiled(layers[begin:end]), begin):
             if begin or call is not layers[number]:
-                instead[number] = LayerStandIn(layers[number], partial(self._own_layer, call, x))
+                instead[number] = LayerStandIn(layers[number], partial(self._own_layer, call, number, receiver, x))
         if begin:
             nothing = torch.full_like(x, lacking)
             if x.is_floating_point():
@@ -156,15 +157,28 @@ class ForwardChunk(ModuleChunk):
             )
         return result
 
-    def _own_layer(self, layer: Callable[..., Any], x: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """The first that is called gets these activations instead of its first tensor argument."""
-        if self._has_begun:
+    def _own_layer(
+        self,
+        layer: Callable[..., Any],
+        number: int,
+        receiver: list[int],
+        x: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        """The first that is called gets these activations instead of its first tensor argument.
+
+        It also gets them when `torch.utils.checkpoint` calls it again, with the placeholder that it has kept.
+        """
+        if not self._has_begun:
+            self.__dict__["_has_begun"] = True
+            receiver.append(number)
+        if number not in receiver:
             return layer(*args, **kwargs)
-        self.__dict__["_has_begun"] = True
         if x.requires_grad and not internals.is_fwd_grad_enabled():  # in a reentrant checkpoint, which does not know x
             self.__dict__["may_detach"] = False
         given = [*args, *kwargs.values()]
-        first = next((number for number, its in enumerate(given) if isinstance(its, torch.Tensor)), 0)
+        first = next((place for place, value in enumerate(given) if isinstance(value, torch.Tensor)), 0)
         given[first] = x
         return layer(*given[: len(args)], **dict(zip(kwargs, given[len(args) :], strict=True)))
 

@@ -2,7 +2,8 @@
 
 Each stage computes for itself what a module makes before its layers, such as a long skip connection. A hook that a
 layer adds would be on the tensor of one stage, and miss the gradients of the others. One that the module adds would get
-the share of each stage separately, which is right only if it is linear.
+the share of each stage separately, which is right only if it is linear. One that it adds after its layers would
+exist only on the last stage.
 """
 
 from __future__ import annotations
@@ -71,6 +72,20 @@ def nonlinear_hooks_before(layer: torch.nn.Module, compute: Callable[[], Any]) -
     with _AddedHooks() as hooks, layer.register_forward_pre_hook(lambda *_: early.extend(hooks.added), prepend=True):
         result = compute()
     return result, [x for x, hook in early if not _is_linear(hook, x)]
+
+
+def changing_hooks_after(layer: torch.nn.Module, compute: Callable[[], Any]) -> tuple[Any, list[torch.Tensor]]:
+    """The layer's input in `compute`, and other activations that get a hook which changes gradients after its call."""
+    inputs: list[torch.Tensor] = []
+
+    def after(_: Any, args: Any, kwargs: Any, __: Any) -> None:
+        inputs[:] = [next(tensors_in([args, kwargs]))]
+        hooks.added.clear()
+
+    with _AddedHooks() as hooks, layer.register_forward_hook(after, with_kwargs=True):
+        compute()
+    late = [(x, hook) for x, hook in hooks.added if not x.is_leaf and x is not inputs[0]]
+    return inputs, [x for x, hook in late if _changes_gradient(hook, x)]
 
 
 def without_layer(

@@ -8,7 +8,7 @@ from copy import deepcopy
 
 import pytest
 import torch
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from hpctrain.errors import ModelError
 from hpctrain.job.settings import Parallel
@@ -385,3 +385,69 @@ def test_a_hook_on_activations_that_skip_stages_is_refused(hook):
 @pytest.mark.parametrize("change", [{"hook": lambda _: None}, {"clones": True}, {"skips": False}])
 def test_hooks_that_change_no_gradient_of_other_stages_are_allowed(change):
     assert [*stage_of(SharedStem(**change), [1], 0, (torch.randn(2, 3),)).chunks] == [0]
+
+
+class HookedLate(HookedStem):
+    def forward(self, x):
+        first = self.stem(x)
+        last = self.layers(first)
+        hooked = first if self.skips else first.clone()
+        if hooked.requires_grad:
+            hooked.register_hook(self.hook)
+        return last + hooked
+
+
+def test_a_late_hook_may_not_change_the_gradients_of_earlier_layers():
+    inputs = (torch.randn(2, 3),)
+    with pytest.raises(ModelError, match="call it before the layers"):
+        stage_of(HookedLate(torch.neg, skips=True), [1], 0, inputs)
+    for accepted in HookedLate(torch.neg, skips=False), HookedLate(lambda _: None, skips=True):
+        assert len([*stage_of(accepted, [1], 0, inputs).model.parameters()]) == 4
+
+
+class Conditioned(torch.nn.Linear):
+    def forward(self, x, time=0):
+        return x + super().forward(x + time).tanh()
+
+
+class Recomputed(torch.nn.Module):
+    def __init__(self, how, has_time):
+        super().__init__()
+        self.how = how
+        self.time = torch.nn.Linear(3, 3) if has_time else torch.zeros_like
+        self.layers = torch.nn.Sequential(*(Conditioned(3, 3) for _ in range(4)))
+
+    def by_number(self, number, *args):
+        return self.layers[number](*args)
+
+    def forward(self, x):
+        if self.how == "segments":
+            return checkpoint_sequential(self.layers, 2, x, use_reentrant=False)
+        time = self.time(x)
+        for number, layer in enumerate(self.layers):
+            call = (layer,) if self.how == "layers" else (self.by_number, number)
+            x = checkpoint(*call, x, time, use_reentrant=False)
+        return x
+
+
+@pytest.mark.parametrize("cut", [1, 2])
+@pytest.mark.parametrize(("how", "has_time"), [("layers", False), ("layers", True), ("segments", False)])
+def test_layers_in_checkpoints_have_the_gradients_of_one_process(how, has_time, cut):
+    whole = Recomputed(how, has_time).double()
+    inputs = torch.randn(4, 3).double()
+    parts = [deepcopy(whole), deepcopy(whole)]
+    chunks = [stage_of(part, [cut], number, (inputs,)).chunks[number] for number, part in enumerate(parts)]
+    loss = 0
+    for micro_batch in inputs.split(2):
+        chunks[1].begin_pass((micro_batch,))
+        loss = loss + chunks[1](chunks[0]((micro_batch,))).square().sum()
+    loss.backward()
+    whole(inputs).square().sum().backward()
+    for number, layer in enumerate(whole.layers):
+        torch.testing.assert_close(parts[number >= cut].layers[number].weight.grad, layer.weight.grad)
+
+
+@pytest.mark.parametrize("has_time", [False, True])
+def test_a_checkpoint_that_looks_its_layer_up_is_refused(has_time):
+    with pytest.raises(ModelError, match="pass each layer itself"):
+        stage_of(Recomputed("numbers", has_time), [2], 0, (torch.randn(2, 3),))
