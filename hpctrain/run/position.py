@@ -104,6 +104,11 @@ class LoopPosition:
             self._pending = [LoaderPass(**saved) for saved in target["passes"]]
             self._is_found = not any(one.is_open and one.num_batches for one in self._pending)
 
+    @property
+    def loops_ahead(self) -> int | None:
+        """The loops over `run.epochs` that begin before the place of the checkpoint; None once the script is there."""
+        return self._target["phase"] - self.phase if self._target else None
+
     def enter_epochs(self) -> bool:
         """Returns False if the run that is continued has left this loop behind."""
         self.phase, self.epoch, self.is_inside = self.phase + 1, 0, True

@@ -296,12 +296,20 @@ class Run(RunState):
         An object has `state_dict()` and `load_state_dict()`, or is a random generator, a dict, a list, a tensor or an
         array. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or loaded.
         """
-        self.tracked.add(objects)
+        if self._loop:
+            self._loop.arrival.track(objects)
+        else:
+            self.tracked.add(objects)
         for thing in objects.values():
             if hasattr(thing, "register_step_pre_hook"):
                 self._until_the_end.enter_context(self.timer.timing_steps_of(thing))
         if self._loop:
             self._loop.after_track()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a resumed script is between loops that it had finished, where its objects have a later state."""
+        return self._loop is not None and self._loop.arrival.is_catching_up
 
     def loader(
         self,
@@ -393,6 +401,8 @@ class Run(RunState):
     def log(self, **values: Any) -> None:
         """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it."""
         numbers = self._read("run.log()", values)
+        if self.is_catching_up:
+            return
         named = {f"test_{name}" if name in ("loss", "accuracy") else name: number for name, number in numbers.items()}
         if self._loop:
             self.reports.begin(self._loop.info())

@@ -21,12 +21,14 @@ from hpctrain.parallel.data.execution_mode import Synchronous
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.arrival import Arrival
 from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.saving.tracked import LOOP
 from hpctrain.run.step_end import StepEnd
 from hpctrain.run.summary import facts_of_world, summary_of_model
 from hpctrain.run.votes import agree
@@ -39,7 +41,6 @@ MOST_VALUES = 60
 """In one call of `run.step`."""
 
 _PLACES = [*map(str, range(MOST_VALUES))]  # a vote has the same length whatever a rank passes
-_NAME = "hpctrain_loop"  # under which it is tracked
 
 
 class LoopPrivacy(Protocol):
@@ -68,6 +69,7 @@ class ScriptLoop:
     def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
+        self.arrival = Arrival(run.tracked, self.position, self.note_once)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = self.is_filler_handled = False
         self._is_at_limit = self._has_stepped = self._has_warned = False
@@ -89,12 +91,12 @@ class ScriptLoop:
         self._logged: tuple[float, int, bool] | None = None  # see `note_results`
         self._replica: Replica | None = None
         self._steps_before = WeakKeyDictionary({one: one.num_steps for _, one in distributed_models()})
-        if run.checkpoint and _NAME not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
+        if run.checkpoint and LOOP not in run.checkpoint.state.get("tracked", {}).get("objects", {}):
             raise SettingsError(
                 f"{run.checkpoint.path} is the checkpoint of a job, which a script cannot continue: use another "
                 "directory, and hpctrain.load_model() to start from its weights"
             )
-        run.tracked.add({_NAME: self})
+        run.tracked.add({LOOP: self})
         if not self._has_all_models:
             raise SettingsError(
                 f"the run in {run.dir} cannot be continued, because its checkpoints lack a model that it has trained: "
@@ -109,6 +111,7 @@ class ScriptLoop:
         passes = [{**one, "state": of_all_replicas(world, one["state"])} for one in position["passes"]]
         return {
             "position": {**position, "passes": passes},
+            "arrival": self.run.session.world.ranks.once(self.arrival.state_dict),
             "streams": [of_all_replicas(world, source.ended) for source in self._streams],
             "sums": (self._summed_epoch, self._step_end.epoch_sums),
             "final": self.run.world.comm.gather_objects(self.run.final)[0],
@@ -119,6 +122,7 @@ class ScriptLoop:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At the start of the script."""
         self.position.load_state_dict(state["position"])
+        self.arrival.load_state_dict(state.get("arrival"))
         self._summed_epoch, self._step_end.epoch_sums = state["sums"]
         self._stream_ends = state.get("streams", [])
         self.run.final.update(state["final"])
@@ -159,9 +163,8 @@ class ScriptLoop:
         return axes["pipeline"].size * axes["tensor"].size * axes["domain"].size if axes else 1
 
     def after_track(self) -> None:
-        """Loading the states may have drawn random numbers."""
+        """The header describes the models that are tracked before the first step."""
         if not self._has_stepped:
-            self.run.tracked.restore_generators()
             self._num_weights = sum(one.state.num_weights() for one in dict.fromkeys(self.synchronizers()))
             for synchronizer in self.synchronizers()[:1]:
                 self._reports.find_device_path(synchronizer)
@@ -175,8 +178,10 @@ class ScriptLoop:
         if position.is_inside:
             raise SettingsError("run.epochs() is used inside a loop over run.epochs(): use range() for the inner one")
         self._num_epochs, is_left = number, False
+        is_skipped = not position.enter_epochs()
         try:
-            if position.enter_epochs():
+            self.arrival.enter_epochs()
+            if not is_skipped:
                 while position.epoch < number and not self.is_over:
                     self._begin_work()
                     yield position.epoch
@@ -186,6 +191,7 @@ class ScriptLoop:
             if not (is_left or self._is_at_limit):
                 self._step_end.mark_changed()
             position.leave_epochs()
+            self.arrival.leave_epochs(is_skipped=is_skipped)
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
@@ -193,6 +199,7 @@ class ScriptLoop:
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
+        self.arrival.begin_section()
         self._step_end.mark_changed()
         self._vote({}, 0)
         self._keep_best(can_save=True)
@@ -206,17 +213,17 @@ class ScriptLoop:
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
         self._total_steps = number
-        self._begin_work()
-        for step in range(self.run.num_steps, number):
-            if self.is_over:
-                break
-            yield step
-            self._keep_best()
+        with self.arrival.in_steps(self.run.num_steps, number):
+            self._begin_work()
+            for step in range(self.run.num_steps, number):
+                if self.is_over:
+                    break
+                yield step
+                self._keep_best()
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
         if not self._has_stepped:
-            self.run.tracked.restore_generators()
             self.run.startup.end("model")
 
     def add_source(self, source: BatchSource) -> None:
@@ -235,6 +242,8 @@ class ScriptLoop:
         """A loader is iterated."""
         current, was_open = self.position.begin_pass(source.description)
         current.length = source.length
+        if was_open:
+            self.arrival.resume_pass()
         if was_open or not (self._has_stepped or self.run.checkpoint or self.position.open_passes):
             self._begin_work()
         return current
@@ -340,6 +349,7 @@ class ScriptLoop:
         if not self._has_stepped:
             self.position.check_found()
             self.run.tracked.end_restoring()
+            self.arrival.end()
 
     def _first_step(self, passes: list[LoaderPass]) -> None:
         self._has_stepped = True
@@ -432,6 +442,7 @@ class ScriptLoop:
 
     def finish(self) -> None:
         """The script has come to its end."""
+        self.run.tracked.check_loaded()
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()
         self._keep_best(can_save=True)

@@ -13,6 +13,7 @@ import numpy as np
 from hpctrain.arrays.global_generators import Stateful
 from hpctrain.arrays.library import package_of
 from hpctrain.errors import ModelError
+from hpctrain.run.saving.nested_objects import replace_content
 
 
 def stateful(name: str, thing: Any) -> Stateful:
@@ -27,7 +28,7 @@ def stateful(name: str, thing: Any) -> Stateful:
     if isinstance(thing, np.random.RandomState) or (torch and isinstance(thing, torch.Generator)):
         return Stateful(thing.get_state, thing.set_state)
     if isinstance(thing, MutableMapping | MutableSequence | np.ndarray) or (torch and torch.is_tensor(thing)):
-        return Stateful(lambda: thing, partial(_replace_content, thing))
+        return Stateful(lambda: thing, partial(replace_content, thing))
     raise ModelError(
         f"{name} cannot be tracked, because a {type(thing).__name__} has no state_dict() and load_state_dict(): add "
         f'them, or keep its values in a dict, and track that: state = {{"{name}": ...}}; run.track(state=state)'
@@ -44,16 +45,3 @@ def on_present_devices(saved: Any, present: Any) -> Any:
     elif isinstance(saved, list | tuple) and isinstance(present, list | tuple):
         return type(saved)([*map(on_present_devices, saved, present), *saved[len(present) :]])
     return saved
-
-
-def _replace_content(thing: Any, content: Any) -> None:
-    if isinstance(thing, MutableMapping):
-        thing.clear()
-        thing.update(content)
-    elif isinstance(thing, MutableSequence):
-        thing.clear()
-        thing.extend(content)
-    elif thing.shape != content.shape:
-        raise ValueError(f"its shape was {tuple(content.shape)}, and is {tuple(thing.shape)}")
-    else:
-        (thing if isinstance(thing, np.ndarray) else thing.detach())[...] = content

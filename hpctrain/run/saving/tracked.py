@@ -7,7 +7,7 @@ The entry "tracked" of the checkpoint's state says which it is.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -27,11 +27,15 @@ from hpctrain.parallel.state import Segment, shards
 from hpctrain.run.not_finite import nan_parameters, not_finite_parts
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.model_state import ArraysBelow, ModelState
+from hpctrain.run.saving.nested_objects import NestedObjects, reuse_nested
 from hpctrain.run.saving.state_tree import Arrays, decode, encode
 from hpctrain.run.saving.stateful import on_present_devices, stateful
 from hpctrain.run.saving.tracked_model import TrackedModel, tracked_model
 
 FORMAT = 1
+LOOP = "hpctrain_loop"
+"""The name under which the position of a script is tracked."""
+
 _GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
 
 
@@ -44,7 +48,7 @@ class TrackedState:
 
     def __init__(self, world: Group, checkpoint: Checkpoint | None, note: Callable[[str], None]) -> None:
         """`checkpoint`: the one that the run continues. Raises SettingsError if it has a newer format."""
-        self._world, self._checkpoint, self._note = world, checkpoint, note
+        self._world, self._checkpoint, self._show_note = world, checkpoint, note
         self._ranks = RankGroup(world.rank, world.size, world.comm.gather_objects)
         before = checkpoint.state.get("tracked", {}) if checkpoint else {}
         if before.get("format", FORMAT) != FORMAT:
@@ -59,20 +63,35 @@ class TrackedState:
         self._at_start = {name: _digest(encode(one.get(), name)) for name, one in global_generators().items()}
         self._generators: dict[str, Any] = {}  # their states in the checkpoint
         self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
+        self._as_tracked: dict[str, NestedObjects] = {}
+        self._as_loaded: dict[str, tuple[bytes, NestedObjects]] = {}  # with the digest of the state
+        self._load_errors: dict[str, ModelError] = {}  # of objects that the script may still replace
+        self._notes: set[str] = set()
 
     @property
     def models(self) -> list[TrackedModel]:
         """Those that are distributed."""
         return [model for model in self._models.values() if model.is_distributed]
 
-    def add(self, named: Mapping[str, Any]) -> None:
-        """Track these objects, and load their states if the run is continued. Raises ModelError."""
+    def optimizers_of(self, name: str) -> list[Any]:
+        """Those whose state is saved under this name."""
+        if name in self._models:
+            return [] if self._is_part_of_model(name) else self._models[name].optimizers
+        return [self.objects[name]] if hasattr(self.objects[name], "param_groups") else []
+
+    def add(self, named: Mapping[str, Any], *, loads_known: bool = False, may_differ: bool = False) -> None:
+        """Track these objects, and load their states if the run is continued. Raises ModelError.
+
+        `loads_known`: also load those whose names were tracked before. `may_differ`: one that cannot be loaded is only
+        an error if it is still tracked when training goes on.
+        """
         if any(names != sorted(named) for names in self._ranks.gather(sorted(named))):
             raise ModelError("run.track() got other names on some ranks: track the same objects on all")
         for name in named:
             if not name.isidentifier():
                 raise ModelError(f"run.track() got the name {name!r}: use only letters, digits and underscores")
         is_new = {name: name not in self.objects for name in named}
+        replaced = {name for name, thing in named.items() if self.objects.get(name) is not thing}
         self.objects |= named
         for name, thing in named.items():
             self._models.pop(name, None)
@@ -82,10 +101,50 @@ class TrackedState:
             if self._is_part_of_model(name):
                 continue
             self._ranks.each(partial(self._check, name))
-            if self._checkpoint and is_new[name]:
-                self._ranks.each(partial(self._restore, self._checkpoint, name))
+            if name in replaced:
+                self._as_tracked[name] = NestedObjects(named[name])
+                self._as_loaded.pop(name, None)
+            if is_new[name] or loads_known:
+                self._load(name, may_differ=may_differ)
             if name not in self._models:
                 self._not_finite[name] = {*not_finite_parts(self._stateful(name).get())}
+
+    def load_again(self, left_out: Collection[str], *, may_differ: bool) -> None:
+        """Undo what the script has done to its objects since they were loaded. Raises ModelError."""
+        for name in sorted(self.objects, key=lambda name: name not in self._models):
+            if name not in left_out and name != LOOP and not self._is_part_of_model(name):
+                self._load(name, may_differ=may_differ)
+
+    def _load(self, name: str, *, may_differ: bool) -> None:
+        if self._checkpoint is None:
+            return
+        if name in self._as_loaded:
+            digest, _ = self._as_loaded[name]
+            if all(self._ranks.collect(lambda: self._digest_of(name) == digest)):
+                return
+        self._load_errors.pop(name, None)
+        try:
+            self._ranks.each(partial(self._restore, self._checkpoint, name))
+        except ModelError as error:
+            if not may_differ:
+                raise
+            self._load_errors[name] = error
+            return
+        if name not in self._models and name != LOOP:
+            self._as_loaded[name] = self._digest_of(name), NestedObjects(self.objects[name])
+
+    def _digest_of(self, name: str) -> bytes:
+        return _digest(encode(self._stateful(name).get(), name))
+
+    def check_loaded(self) -> None:
+        """Raise ModelError if an object has not got its saved state."""
+        for error in self._load_errors.values():
+            raise error
+
+    def _note(self, message: str) -> None:
+        if message not in self._notes:
+            self._notes.add(message)
+            self._show_note(message)
 
     def find_diverged(self, step: int) -> list[str]:
         """The objects that have got values that are not finite; each only once, since a loss may be among them.
@@ -142,7 +201,10 @@ class TrackedState:
             loaded = model.options() if model and "layout" in entry else self._stateful(name)
             present = None if model else loaded.get()
             saved = self._read(checkpoint, name, self._world.rank if self._size_before == self._world.size else 0)
-            loaded.set(on_present_devices(saved, present))
+            saved = on_present_devices(saved, present)
+            if present is self.objects[name]:
+                self._keep_references(name, saved)
+            loaded.set(saved)
         except UnreadableSnapshotError:
             raise
         except Exception as error:
@@ -151,6 +213,16 @@ class TrackedState:
                 f"{name} cannot be loaded from {checkpoint.path}: {cause[:600]}. Create it as before, or start "
                 "again in another directory"
             ) from None
+
+    def _keep_references(self, name: str, saved: Any) -> None:
+        thing = self.objects[name]
+        if name not in self._as_loaded:
+            reuse_nested(thing, saved, {*self._saved[name].get("unreplaced", ())})
+            return
+        _, nested = self._as_loaded[name]
+        reuse_nested(thing, saved, {*nested.unreplaced()})
+        if isinstance(thing, Mapping):  # an edited script may have added entries after `track`
+            saved.update({key: value for key, value in thing.items() if key not in saved})
 
     def _read(self, checkpoint: Checkpoint, name: str, rank: int) -> Any:
         return decode(ArraysBelow(checkpoint, f"{_kind(rank, is_own=self._saved[name]['is_own'])}/{name}/").read)
@@ -171,6 +243,7 @@ class TrackedState:
 
     def end_restoring(self) -> None:
         """Training goes on: raise ModelError if some state would be lost."""
+        self.check_loaded()
         if late := [name for name, thing in self.objects.items() if name not in self._models and tracked_model(thing)]:
             raise ModelError(
                 f"{listed(late)} was tracked before it was distributed: call run.track() after distribute()"
@@ -182,6 +255,7 @@ class TrackedState:
                 "run.track() before the first step, or start again in another directory"
             )
         self._checkpoint, self._generators = None, {}
+        self._as_loaded.clear()
 
     def collect(self, *, with_generators: bool) -> tuple[dict[str, Any], Snapshots]:
         """The entry for the state of a checkpoint, and its arrays. Raises CheckpointError."""
@@ -215,6 +289,10 @@ class TrackedState:
                 del trees[name]
             else:
                 entries.setdefault(name, {})["is_own"] = any(own[name] != digests[name] for own, _ in of_all)
+        unreplaced = {name: nested.unreplaced() for name, nested in self._as_tracked.items() if name in entries}
+        for name, paths in self._ranks.once(lambda: unreplaced).items():
+            if paths:
+                entries[name]["unreplaced"] = paths
         entry = {"format": FORMAT, "world_size": self._world.size, "objects": entries}
         return entry, self._snapshots(in_parallel, trees, entries)
 

@@ -1,0 +1,169 @@
+"""`Arrival`: loads the tracked objects again when a resumed script comes to the place of its checkpoint.
+
+On its way there the script repeats its set-up, and the code between the loops that it skips. The checkpoint already has
+their effects. The place is an epoch, or the code between two loops over epochs, and within that a landmark: the last
+call of `run.track` or `run.steps` before the save.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from hpctrain.run.position import LoopPosition
+from hpctrain.run.saving.set_up_edits import SetUpEdits
+from hpctrain.run.saving.tracked import TrackedState
+
+_BEGINNING = ("epochs", 0)
+
+
+class Arrival:
+    """All ranks call each method.
+
+    Attributes:
+        is_in_steps: whether the script is in a loop over `run.steps`.
+    """
+
+    def __init__(self, tracked: TrackedState, position: LoopPosition, note: Callable[[str], None]) -> None:
+        self._tracked = tracked
+        self._position = position
+        self._note = note
+        self._edits = SetUpEdits(tracked, note)
+        self._calls: Counter[str] = Counter()
+        self._landmark = _BEGINNING
+        self._target: tuple[str, int] | None = None
+        self._has_skipped = False
+        self.is_in_steps = False
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"landmark": self._target or self._landmark, "edits": self._edits.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Checkpoints of version 0.1.0 have no `state`."""
+        if state:
+            self._target = state["landmark"]
+            self._edits.load_state_dict(state["edits"])
+        elif self._position.loops_ahead is not None:
+            self._target = _BEGINNING
+        else:
+            self._target = ("unknown", 0)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the place of the checkpoint is still ahead."""
+        return self._target is not None
+
+    @property
+    def is_catching_up(self) -> bool:
+        """See `Run.is_catching_up`."""
+        return self.is_pending and self._has_skipped
+
+    def track(self, objects: Mapping[str, Any]) -> None:
+        """See `Run.track`."""
+        is_landmark = not (self.is_in_steps or self._position.open_passes)
+        if is_landmark:
+            self._count("track")
+        self._end_set_up()
+        is_there = is_landmark and self._is_at_target()
+        # The objects of an earlier phase may have other shapes than those in the checkpoint.
+        may_differ = self._target is not None and (self._target[1] > 1 or (self._position.loops_ahead or 0) > 1)
+        self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ and not is_there)
+        if self.is_pending:
+            self._edits.note_loaded(objects)
+            self._tracked.restore_generators()
+        if is_there:
+            self._load(just_loaded=objects)
+            self._target = None
+        self._edits.begin()
+
+    def enter_epochs(self) -> None:
+        """The position has entered a loop over `run.epochs`."""
+        self.begin_section()
+        self._end_set_up()
+        if self._position.loops_ahead is None:
+            self._load_at_beginning()
+        elif self._position.loops_ahead:
+            self._note_skipped()
+
+    def leave_epochs(self, *, is_skipped: bool) -> None:
+        """The position has left it."""
+        self.begin_section()
+        if is_skipped and self._position.loops_ahead is None:
+            self._load_at_beginning()
+        elif not is_skipped:
+            self._target = None
+        self._edits.begin()
+
+    def begin_section(self) -> None:
+        """An epoch begins, or the code after the last."""
+        self._calls.clear()
+        self._landmark = _BEGINNING
+
+    @contextmanager
+    def in_steps(self, first: int, end: int) -> Iterator[None]:
+        """Context of a loop over `run.steps`, which has the steps from `first` to `end` left."""
+        self._count("steps")
+        self._end_set_up()
+        if self._target:
+            # Counting calls is not enough: a script may itself leave out the rounds that it has finished.
+            is_saved_loop = first < end or (first == end and self._target[0] == "steps")
+            if self._is_at_target() or (is_saved_loop and self._position.loops_ahead is None):
+                self._load()
+                self._target = None
+            elif self._target[0] != "unknown":
+                self._note_skipped()
+        self.is_in_steps = True
+        try:
+            yield
+        finally:
+            self.is_in_steps = False
+            self._edits.begin()
+
+    def resume_pass(self) -> None:
+        """A loader goes on with a pass that was open in the checkpoint."""
+        if self.is_in_steps:
+            return
+        self._tracked.restore_generators()  # the code before the pass may have drawn again
+        if self._target and self._target[0] != "steps":
+            self._target = None
+
+    def end(self) -> None:
+        """Training goes on, even if an edited script has not come by the landmark."""
+        self._target = None
+
+    def _count(self, call: str) -> None:
+        self._calls[call] += 1
+        self._landmark = (call, self._calls[call])
+
+    def _is_at_target(self) -> bool:
+        return self._position.loops_ahead is None and self._landmark == self._target
+
+    def _end_set_up(self) -> None:
+        call, number = self._landmark
+        place = f"{self._position.phase} {call} {number}"
+        if self.is_pending:
+            self._edits.compare(place, is_before_loops=not self._has_skipped)
+        else:
+            self._edits.record(place)
+
+    def _load_at_beginning(self) -> None:
+        if self._target:
+            is_there = self._is_at_target()
+            self._load(may_differ=not is_there)
+            if is_there:
+                self._target = None
+            self._has_skipped = False
+
+    def _load(self, just_loaded: Mapping[str, Any] | None = None, *, may_differ: bool = False) -> None:
+        with self._edits.keeping_new_values():
+            self._tracked.load_again(just_loaded or {}, may_differ=may_differ)
+        self._tracked.restore_generators()
+
+    def _note_skipped(self) -> None:
+        self._has_skipped = True
+        self._note(
+            "the script skips a loop that it had finished, so the code after that loop sees later weights: run.log() "
+            "is ignored there, and files of your own need `if not run.is_catching_up`"
+        )

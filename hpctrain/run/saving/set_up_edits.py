@@ -1,0 +1,158 @@
+"""`SetUpEdits`: tells a number that a resumed script sets anew, such as a rate, from set-up that it merely repeats.
+
+A change of the script or its arguments does not settle that: with `--epochs 20`, a new warm-up scheduler still divides
+the loaded rate by ten. So checkpoints record what the set-up did to each number.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager, suppress
+from copy import copy
+from math import isclose
+from pathlib import Path
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from hpctrain.run.saving.tracked import LOOP, TrackedState
+
+_MOST_PLACES = 32  # a script may have thousands of loops
+_MOST_ENTRIES = 256  # a longer dict or list holds results, not options
+
+
+class _Option(NamedTuple):
+    tracked_name: str
+    holder: MutableMapping[Any, Any]
+    key: Any
+    is_of_optimizer: bool
+
+
+class SetUpEdits:
+    """Set-up is the code from `run.track`, or from the end of a loop, to the next `run.track` or loop."""
+
+    def __init__(self, tracked: TrackedState, note: Callable[[str], None]) -> None:
+        self._tracked = tracked
+        self._note = note
+        self._program = _checksum_of_program()
+        self._is_same_program = False
+        self._recorded: dict[str, dict[str, tuple[Any, Any]]] = {}  # values before and after, by place and label
+        self._before: dict[str, Any] = {}
+        self._set_anew: set[str] = set()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"program": self._program, "recorded": self._recorded}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._is_same_program = state["program"] == self._program
+        self._recorded = state["recorded"]
+
+    def begin(self) -> None:
+        """Set-up begins."""
+        self._before = self._values()
+
+    def record(self, place: str) -> None:
+        """Set-up that the run makes for the first time ends at this place."""
+        edits = self._take_edits()
+        if edits and len(self._recorded) < _MOST_PLACES:
+            self._recorded[place] = edits
+
+    def compare(self, place: str, *, is_before_loops: bool) -> None:
+        """Set-up that the checkpoint has behind it ends at this place."""
+        options = self._options()
+        for label, edit in self._take_edits().items():
+            earlier = self._recorded.get(place, {}).get(label)
+            if edit[0] == edit[1] or (earlier and _is_same_edit(edit, earlier)):
+                continue
+            # Before its loops, an unchanged script can only have another value from a file or the environment.
+            # After a skipped loop it also computes other results, which must not count.
+            if is_before_loops or (options[label].is_of_optimizer and not self._is_same_program):
+                self._set_anew.add(label)
+                self._recorded.setdefault(place, {})[label] = edit
+
+    def note_loaded(self, names: Collection[str]) -> None:
+        """These objects have the values of the checkpoint again."""
+        self._set_anew -= {label for label, option in self._options().items() if option.tracked_name in names}
+
+    @contextmanager
+    def keeping_new_values(self) -> Iterator[None]:
+        """Context in which the checkpoint is loaded again."""
+        of_script = self._values()
+        yield
+        for label, option in self._options().items():
+            saved = option.holder[option.key]
+            value = of_script.get(label, saved)
+            if value == saved or value != value:
+                continue
+            if label in self._set_anew:
+                option.holder[option.key] = value
+                self._note(f"{label} is {_shown(value)}, as the script has set it; the checkpoint had {_shown(saved)}")
+            elif option.is_of_optimizer:
+                self._note(
+                    f"{label} is {_shown(saved)}, as in the checkpoint; repeating the script's set-up gave "
+                    f"{_shown(value)}"
+                )
+
+    def _take_edits(self) -> dict[str, tuple[Any, Any]]:
+        before = self._before
+        self._before = {}
+        return {label: (before[label], value) for label, value in self._values().items() if label in before}
+
+    def _values(self) -> dict[str, Any]:
+        return {label: copy(option.holder[option.key]) for label, option in self._options().items()}
+
+    def _options(self) -> dict[str, _Option]:
+        """By labels such as "lr of model's group 0"."""
+        options = {}
+        for name, thing in self._tracked.objects.items():
+            groups = [
+                group
+                for optimizer in self._tracked.optimizers_of(name)
+                for group in getattr(optimizer, "param_groups", [vars(optimizer)])
+            ]
+            holders = {f"{name}'s group {number}": group for number, group in enumerate(groups)}
+            if isinstance(thing, dict):
+                holders[name] = thing
+            elif not (groups or hasattr(thing, "named_parameters") or name == LOOP):
+                holders[name] = getattr(thing, "__dict__", {})
+            for title, holder in holders.items():
+                if len(holder) > _MOST_ENTRIES:
+                    continue
+                for key, value in holder.items():
+                    if _is_option(value):
+                        options[f"{key} of {title}"] = _Option(name, holder, key, bool(groups))
+        return options
+
+
+def _is_option(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return 0 < len(value) <= _MOST_ENTRIES and all(isinstance(item, int | float) for item in value)
+    return isinstance(value, int | float | str)
+
+
+def _is_same_edit(edit: tuple[Any, Any], earlier: tuple[Any, Any]) -> bool:
+    """Whether both set the same value, multiply by the same factor, add the same amount, or append to a list."""
+    before, after = edit
+    earlier_before, earlier_after = earlier
+    if after == earlier_after:
+        return True
+    if all(isinstance(value, list | tuple) for value in (*edit, *earlier)):
+        items = zip(zip(*edit, strict=False), zip(*earlier, strict=False), strict=False)
+        return all(_is_same_edit(*pair) for pair in items)
+    if any(isinstance(value, list | tuple | str) for value in (*edit, *earlier)):
+        return False
+    has_same_factor = bool(earlier_before) and isclose(after * earlier_before, earlier_after * before)
+    return has_same_factor or isclose(after - before, earlier_after - earlier_before)
+
+
+def _shown(value: Any) -> str:
+    return f"{value:.6g}" if isinstance(value, float) else f"{value!s:.60}"
+
+
+def _checksum_of_program() -> int:
+    checksum = crc32(ascii(sys.argv[1:]).encode())
+    with suppress(OSError):
+        script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
+        if script.is_file():
+            checksum = crc32(script.read_bytes(), checksum)
+    return checksum

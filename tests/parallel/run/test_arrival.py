@@ -1,0 +1,183 @@
+"""Scripts with set-up, phases and folds are stopped after every step, and end as they do in plain torch."""
+
+import json
+import signal
+from contextlib import suppress
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import hpctrain
+
+QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false")
+POINTS = torch.arange(24, dtype=torch.float64).reshape(8, 3).sin()
+
+pytestmark = pytest.mark.most_ranks(2)
+
+
+class Plain:
+    epochs, loader, mean, num_steps = range, DataLoader, staticmethod(torch.mean), 0
+
+    def steps(self, number):
+        return range(self.num_steps, number)
+
+    def track(self, **_):
+        pass
+
+    log = track
+
+    def step(self):
+        self.num_steps += 1
+
+
+class Script:
+    def __init__(self, run, loop, stops=True, **mesh):
+        self.run, self.loop, self.mesh = run, loop, mesh
+        self.stops = stops and not isinstance(run, Plain)
+        self.num_phases = 0
+        torch.manual_seed(0)
+
+    def begin(self, width=2):
+        self.model = torch.nn.Linear(3, width).double()
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.05)
+        if not isinstance(self.run, Plain):
+            hpctrain.distribute(self.model, self.optimizer, group=self.run.world, **self.mesh)
+        self.run.track(model=self.model, optimizer=self.optimizer)
+
+    def batches(self):
+        self.num_phases += 1
+        if self.loop == "steps":
+            return (POINTS for _ in self.run.steps(2 * self.num_phases))
+        loader = self.run.loader(POINTS, 4, False, **{"generator": torch.Generator()} if self.is_plain else {})
+        return (batch for _ in self.run.epochs(1) for batch in loader)
+
+    @property
+    def is_plain(self):
+        return isinstance(self.run, Plain)
+
+    def train(self, after_update=lambda: None):
+        for batch in self.batches():
+            self.optimizer.zero_grad()
+            self.run.mean((self.model(batch) - torch.rand(())) ** 2).backward()
+            self.optimizer.step()
+            after_update()
+            if self.stops:
+                signal.raise_signal(signal.SIGUSR1)
+            self.run.step()
+        return hpctrain.state_dict(self.model)["model"]["weight"]
+
+
+def folds(script):
+    scores = []
+    script.run.track(scores=scores)
+    for width in (2, 3, 3):
+        script.begin(width)
+        scores.append(script.train().sum().item())
+        script.run.log(score=scores[-1])
+    return scores
+
+
+def warm_up(script):
+    script.begin()
+    scheduler = torch.optim.lr_scheduler.LinearLR(script.optimizer, 0.1, 1.0, 4)
+    script.run.track(scheduler=scheduler)
+    return script.train(scheduler.step)
+
+
+def phases(script):
+    script.begin()
+    with torch.no_grad():
+        script.model.bias.zero_()
+    script.train()
+    script.optimizer.param_groups[0]["lr"] **= 2
+    return script.train()
+
+
+def aliases(script):
+    script.begin()
+    average = torch.zeros(2)
+    state = {"inner": {"average": average}, "best": script.model.bias.detach(), "count": 0}
+    script.run.track(state=state)
+    history = state.setdefault("history", [])
+    state["count"] += 10
+
+    def update():
+        average.add_(1)
+        history.append(1)
+        state["best"] = torch.full((2,), 7.0, dtype=torch.float64)
+
+    return script.train(update), state, average, history
+
+
+def until_complete(folder, shape, loop, **mesh):
+    for starts in range(1, 9):
+        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+            return shape(Script(run, loop, **mesh)), starts
+    raise AssertionError("the script makes no progress")
+
+
+@pytest.mark.parametrize("loop", ["epochs", "steps"])
+@pytest.mark.parametrize("shape", [folds, warm_up, phases, aliases])
+def test_repeated_set_up_does_no_harm(folder, shape, loop):
+    expected = shape(Script(Plain(), loop))
+    result, starts = until_complete(folder, shape, loop)
+    assert starts > 1
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-12)
+    if shape is folds:
+        lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+        assert [line["score"] for line in lines if "score" in line] == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shard", ["optimizer", "parameters"])
+@pytest.mark.parametrize("shape", [folds, phases])
+def test_nor_does_it_with_shards(folder, shape, shard):
+    result, _ = until_complete(folder, shape, "epochs", shard=shard)
+    torch.testing.assert_close(result, shape(Script(Plain(), "epochs")), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("loop", ["epochs", "steps"])
+def test_a_checkpoint_at_the_end_of_a_fold_does_not_reach_the_next(folder, loop):
+    for limit in (4, 0):
+        with hpctrain.Run("test", *QUIET, f"training.max_steps={limit}", dir=folder) as run:
+            scores = folds(Script(run, loop, stops=False))
+    assert scores == pytest.approx(folds(Script(Plain(), loop)), abs=1e-12)
+
+
+@pytest.mark.parametrize("loop", ["loader", "steps"])
+def test_a_script_may_itself_leave_out_finished_folds(folder, loop):
+    for limit in (4, 0):
+        with hpctrain.Run("test", *QUIET, f"training.max_steps={limit}", dir=folder) as run:
+            finished = []
+            run.track(finished=finished)
+            for fold in range(len(finished), 3):
+                seen = []
+                run.track(seen=seen)
+                for _ in run.steps(2 * fold + 2) if loop == "steps" else run.loader(range(4 + fold), 3):
+                    seen.append(fold)
+                    run.step()
+                if run.num_steps == limit:
+                    break
+                finished.append(seen)
+    assert finished == [[0, 0], [1, 1], [2, 2]]
+
+
+def test_a_new_rate_takes_effect_once(group, folder, monkeypatch, capfd):
+    def first_rate(rate, steps):
+        monkeypatch.setattr("sys.argv", ["train.py", str(rate), str(steps)])
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 1.0)
+        with hpctrain.Run("test", *QUIET, dir=folder) as run:
+            run.track(optimizer=optimizer)
+            optimizer.param_groups[0]["lr"] = rate
+            for _ in run.steps(steps):
+                used = optimizer.param_groups[0]["lr"]
+                optimizer.param_groups[0]["lr"] /= 2
+                run.step()
+        return used
+
+    assert [*map(first_rate, (1.0, 1.0, 3.0, 3.0), (1, 2, 3, 4))] == [1.0, 0.5, 3.0, 1.5]
+    if group.rank == 0:
+        output = "".join(capfd.readouterr())
+        assert "is 3, as the script has set it; the checkpoint had 0.25" in output
+        assert "is 1.5, as in the checkpoint" in output
