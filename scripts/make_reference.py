@@ -42,6 +42,7 @@ OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broad
 METHODS = {
     "Run": [
         *("loader", "track", "epochs", "steps", "mean", "sum", "step", "log", "save", "stop", "note", "warn"),
+        "is_catching_up",
         *("name", "dir", "seed", "device"),
     ],
     "Group": [
