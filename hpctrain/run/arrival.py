@@ -1,4 +1,4 @@
-"""`Arrival`: loads the tracked objects again when a resumed script comes to the place of its checkpoint.
+"""`LoopArrival`: loads the tracked objects again when a resumed script comes to the place of its checkpoint.
 
 On its way there the script repeats its set-up, and the code between the loops that it skips. The checkpoint already has
 their effects. The place is an epoch, or the code between two loops over epochs, and within that a landmark: the last
@@ -19,7 +19,7 @@ from hpctrain.run.saving.tracked import TrackedState
 _BEGINNING = ("epochs", 0)
 
 
-class Arrival:
+class LoopArrival:
     """All ranks call each method.
 
     Attributes:

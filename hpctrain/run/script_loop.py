@@ -21,7 +21,7 @@ from hpctrain.parallel.data.execution_mode import Synchronous
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.arrival import Arrival
+from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
 from hpctrain.run.position import LoaderPass, LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
@@ -69,7 +69,7 @@ class ScriptLoop:
     def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
-        self.arrival = Arrival(run.tracked, self.position, self.note_once)
+        self.arrival = LoopArrival(run.tracked, self.position, self.note_once)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = self.is_filler_handled = False
         self._is_at_limit = self._has_stepped = self._has_warned = False
