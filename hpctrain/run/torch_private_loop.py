@@ -201,7 +201,8 @@ class PoissonSource:
             (batches,) = reader.read([SampleRequest([ids[part] for part in rows], key + variant)])
             return batches
 
-        for step, (data,) in zip(steps, reader.read(map(request, steps)), strict=True):
+        results = reader.read(map(request, steps), (steps.start, replica.number))
+        for step, (data,) in zip(steps, results, strict=True):
             ids = replica.part(budget.sample(step))
             batch = LoadedBatch(data, len(ids), budget.batch_size, step == steps[-1])
             self.loop.begin_batch(step, batch, partial(read_rows, step, ids))

@@ -105,6 +105,6 @@ class IndexedSource:
             return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch)
 
         ahead, current = tee(map(part, numbers))  # workers read ahead
-        results = self.reader.read(request for request, _, _ in ahead)
+        results = self.reader.read((request for request, _, _ in ahead), (epoch, start, replica.number))
         for number, (_, num_own, global_size), (data,) in zip(numbers, current, results, strict=True):
             yield LoadedBatch(data, num_own, global_size, number == numbers[-1])

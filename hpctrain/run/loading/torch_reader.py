@@ -76,11 +76,16 @@ class SampleReader:
         """`rank` is for messages. Raises SettingsError for `options` that are unknown or invalid."""
         self.dataset, self._rank, self._requests = dataset, rank, _Requests()
         self._batches = _Batches(dataset, collate or default_collate, seed)
+        self._seed = seed
         self._loader = data_loader(self._batches, options, self._requests)
         self._options, self._is_reading = options, False
 
-    def read(self, requests: Iterable[SampleRequest]) -> Generator[list[Any]]:
-        """A batch for each part of each request. Raises DataError if a sample or the collate function raises."""
+    def read(self, requests: Iterable[SampleRequest], worker_key: Sequence[int] = ()) -> Generator[list[Any]]:
+        """A batch for each part of each request. Raises DataError if a sample or the collate function raises.
+
+        `worker_key` tells passes and replicas apart in the seeds of workers that start now. It must hold no secret,
+        because the data set can read these seeds.
+        """
         if not self._loader.num_workers and not self._loader.pin_memory:
             yield from map(self.read_here, requests)
             return
@@ -89,7 +94,7 @@ class SampleReader:
         loader = data_loader(self._batches, self._options, requests) if was_reading else self._loader
         self._requests.current = requests
         try:
-            with closing(items_of(loader)) as results:
+            with closing(items_of(loader, (self._seed, *worker_key))) as results:
                 yield from map(self._checked, results)
         finally:
             self._is_reading = was_reading
@@ -123,11 +128,15 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
         raise SettingsError(f"the loader's arguments are invalid: {error}") from None
 
 
-def items_of(loader: DataLoader[Any]) -> Generator[Any]:
-    """Its workers begin with the stop signals blocked: a spawned one takes seconds to reach `_start_worker`."""
+def items_of(loader: DataLoader[Any], worker_key: tuple[int, ...]) -> Generator[Any]:
+    """One pass of a `data_loader`. The seeds of its workers follow from `worker_key`.
+
+    They begin with the stop signals blocked: a spawned one takes seconds to reach `_start_worker`.
+    """
     if not loader.num_workers:
         yield from loader
         return
+    loader.generator = torch.Generator().manual_seed(hash(worker_key) % 2**63)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
         if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":

@@ -179,7 +179,7 @@ class StreamSource:
         self._is_touched = self._is_touched or not self._options["num_workers"]
         loader = data_loader(reader, {**self._options, "worker_init_fn": reader.start_worker})
         queues: list[deque[ReadBatch]] = [deque() for _ in places]
-        with closing(items_of(loader)) as items:
+        with closing(items_of(loader, (reader.seed, reader.epoch, reader.reads.number))) as items:
 
             def first_of(worker: int) -> ReadBatch:
                 while not queues[worker]:

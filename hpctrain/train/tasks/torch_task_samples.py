@@ -122,6 +122,12 @@ class TaskLoader(Loader):
         """Each batch has so many `parts`."""
         super().__init__(dataset, prefetch=0, **settings)
         self._samples, self._number = dataset, num_micro_batches
+        self._pass_key: tuple[int, ...] = ()  # not the epoch of a `BatchPlace`, which is a secret in a private run
+
+    def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
+        """The workers of a continued run get other seeds than those of its first steps."""
+        self._pass_key = number, start
+        return super().epoch(number, start, stop)
 
     def for_training(self) -> Self:
         """It is the loader of the training data. All ranks."""
@@ -137,7 +143,7 @@ class TaskLoader(Loader):
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         ahead, current = tee(places)  # workers read ahead
         requests = (SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch) for place in ahead)
-        with closing(self._samples.reader.read(requests)) as results:
+        with closing(self._samples.reader.read(requests, (*self._pass_key, self._rank))) as results:
             for place, collated in zip(current, results, strict=True):
                 data, common = iter(collated), (place.global_size, place.epoch, place.index)
                 parts = [
