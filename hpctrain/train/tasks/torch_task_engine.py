@@ -82,6 +82,7 @@ class TaskEngine(LoopChunks):
         self._buffers = BufferSnapshot(self.model)
         self._seeded: dict[int, SeededDraws] = {}  # by the id of the passes of this batch
         self._prepared: dict[int, CollatedBatch] = {}  # the same, by that of its micro-batches
+        self._last_trained = (0, 0)  # the epoch and the index of that batch
 
     @property
     def device(self) -> str:
@@ -105,6 +106,7 @@ class TaskEngine(LoopChunks):
             self._prepared = {id(part): self._with_inputs(self._collated(part)) for part in micro_batches if len(part)}
         if trains:
             synchronizer.before_batch()
+            self._last_trained = micro_batches[0].epoch, micro_batches[0].index
             self._factors = self._factors_of([*self._prepared.values()], micro_batches[0].global_size)
         if stage:
             stage.check_modes()
@@ -115,6 +117,8 @@ class TaskEngine(LoopChunks):
             stage.batch(self.module, plan, self._task.loss) if stage else nullcontext(),
         ):
             yield
+        # Between batches all ranks draw alike, so that a hook makes the same choice on each.
+        self._seed_numpy_and_python(*self._last_trained, trains)
         if stage and trains and plan.world.all_reduce(np.array([stage.has_borrowed], np.int64), Op.MAX)[0]:
             stage.repay()
 
@@ -147,12 +151,23 @@ class TaskEngine(LoopChunks):
     def _use_seed(self, seed: int) -> int:
         for name in ("torch", "cuda") if self._torch_device.type == "cuda" else ("torch",):
             seed_generator(name, seed)
+        self._seed_numpy_and_python(seed)
         return seed
+
+    def _seed_numpy_and_python(self, *key: int) -> None:
+        if self._synchronizer.privacy:  # a private step has given them secret seeds
+            return
+        seed = hash((self._seed, *key)) % 2**62  # with the seed of torch, NumPy would draw the same bits
+        seed_generator("numpy", seed)
+        seed_generator("python", seed)
 
     def forward(self, batch: Batch, chunk: int = 0, inputs: torch.Tensor | None = None) -> TorchPass:
         """With `Task.step`, its result is that of the pass."""
         batch = self._prepared.get(id(batch)) or self._with_inputs(_cloned(self._collated(batch)))
         if self._stage:
+            # Chunks that all run the model's forward() must agree on what it draws; others must not repeat each other.
+            chunk_key = 0 if self._stage.needs_inputs else chunk
+            self._seed_numpy_and_python(batch.epoch, int(batch.ids[0]), 1, chunk_key)
             return super().forward(batch, chunk, inputs)
         self._current = self._draws_of_pass(batch)
         with torch.enable_grad() if self._has_step else nullcontext():
