@@ -34,6 +34,7 @@ from hpctrain.collectives.operands import (
     check_readable,
     check_writable,
     one_for_each,
+    warn_of_lost_gradient,
 )
 from hpctrain.collectives.shared_arrays import SharedArrays, checked
 from hpctrain.collectives.tuning.tuning import Tuning
@@ -220,6 +221,7 @@ class Group:
         """
         operation = Op.named(op)
         check_readable("reduce_scatter", array)
+        warn_of_lost_gradient("reduce_scatter", array)
         with self.calls.collective("reduce_scatter", array, operation):
             if queued := self._on_device.reduce_scatter(array, operation):
                 return queued.run()
@@ -233,6 +235,7 @@ class Group:
 
         Arrays may only differ in n, the length of their first axis; a 0-d array counts as (1,).
         """
+        warn_of_lost_gradient("all_gather", array)
         with self.calls.collective("all_gather", any_length("all_gather", array)):
             if queued := self._on_device.all_gather(array):
                 return queued.run()
@@ -246,6 +249,7 @@ class Group:
         receive from each rank, they can pass these numbers as `lengths`, which avoids exchanging them. Raises
         CommunicationError on all ranks if some do not match.
         """
+        warn_of_lost_gradient("all_to_all", *arrays)
         with self.calls.collective("all_to_all", one_for_each("all_to_all", arrays, self.size)):
             if queued := self._on_device.all_to_all(arrays, lengths, self._all_reducer.reduce_buffer):
                 return queued.run()
@@ -310,6 +314,7 @@ class Group:
         """Start `reduce_scatter`: `wait()` returns this rank's block."""
         operation = Op.named(op)
         check_readable("reduce_scatter_async", array)
+        warn_of_lost_gradient("reduce_scatter_async", array)
         with self.calls.collective("reduce_scatter_async", array, operation) as call:
             description = _describe("reduce_scatter", array, operation.value)
             steps = self._on_device.reduce_scatter(array, operation) or self._compared(
@@ -320,6 +325,7 @@ class Group:
     def all_gather_async(self, array: Any) -> GroupRequest[Any]:
         """Start `all_gather`: `wait()` returns the arrays of all ranks."""
         payload = any_length("all_gather_async", array)
+        warn_of_lost_gradient("all_gather_async", array)
         with self.calls.collective("all_gather_async", payload) as call:
             steps = self._on_device.all_gather(array) or self._compared(
                 "all_gather_async", lambda channel: array_steps.all_gather(channel, array)
@@ -329,6 +335,7 @@ class Group:
     def all_to_all_async(self, arrays: Sequence[Any], lengths: Sequence[int] = ()) -> GroupRequest[list[Any]]:
         """Start `all_to_all`: `wait()` returns the arrays received from all ranks."""
         payload = one_for_each("all_to_all_async", arrays, self.size)
+        warn_of_lost_gradient("all_to_all_async", *arrays)
         with self.calls.collective("all_to_all_async", payload) as call:
             steps = self._all_to_all_steps(arrays, lengths)
         return self._started(call, "all_to_all", payload, steps)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Sequence
 from operator import index
 from typing import Any
@@ -35,6 +37,26 @@ def check_writable(call: str, array: Any) -> ArrayLibrary:
         )
     library.mark_changed(array)
     return library
+
+
+def warn_of_lost_gradient(call: str, *arrays: Any) -> None:
+    """Warn the user who has called a method of a group, if autograd follows an array but cannot follow the result."""
+    if not any(getattr(array, "requires_grad", False) for array in arrays):
+        return
+    caller = sys._getframe(2).f_globals.get("__name__", "")
+    if caller.startswith("hpctrain.") or not sys.modules["torch"].is_grad_enabled():  # ours have their backward passes
+        return
+    remedy = "call it in a torch.autograd.Function whose backward() sends the gradients back"
+    if call.startswith("all_gather"):
+        remedy = (
+            "put x back in its rows, as in `whole = world.all_gather(x.detach()); whole[start : start + len(x)] = x`, "
+            "and multiply a loss that every rank computes from `whole` by world.size, because gradients are averaged"
+        )
+    warnings.warn(
+        f"{call}() got a tensor x that requires a gradient, but no gradient flows back from its result. If you need "
+        f"none, pass x.detach(). Otherwise {remedy}",
+        stacklevel=3,
+    )
 
 
 def any_length(call: str, array: Any) -> PayloadInfo:
