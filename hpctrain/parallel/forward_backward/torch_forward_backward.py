@@ -191,6 +191,8 @@ def _agree_on_batch(
         synchronizer.layers.agree(inputs, targets)
     if synchronizer.stage and synchronizer.stage.needs_inputs:
         synchronizer.stage.samples.check(inputs)
+    elif synchronizer.stage and plan.placement.num_stages > 1 and torch.is_grad_enabled():
+        synchronizer.stage.pairs.check(plan, inputs, targets)
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
     return Batch(inputs, targets, ids, global_size, key, 0, is_array=is_tensor), kind, divisor
