@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -47,7 +48,7 @@ class _Held:
         self._held = held
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
-        return tuple, ()
+        return OrderedDict, ()  # torch.load accepts only a few classes
 
 
 _MODELS: WeakKeyDictionary[Any, DistributedModel] = WeakKeyDictionary()

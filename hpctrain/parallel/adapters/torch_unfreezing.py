@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +24,21 @@ def watch_unfreezing(model: torch.nn.Module, synchronizer: Synchronizer, again: 
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     if frozen and plan.num_replicas == plan.world.size and plan.execution_mode.together and not has_own_state:
         synchronizer.unfreezing = Unfreezing(model, synchronizer, frozen, again)
+
+
+@contextmanager
+def unwatched(model: torch.nn.Module) -> Iterator[None]:
+    """Context in which a file of the whole model has no trace of `Unfreezing`, which `torch.load` would refuse."""
+    attributes = vars(model)
+    watchers = {
+        name: value for name, value in attributes.items() if isinstance(value, Unfreezing) and not value._replaced
+    }
+    for name in watchers:
+        del attributes[name]
+    try:
+        yield
+    finally:
+        attributes.update(watchers)
 
 
 class Unfreezing:

@@ -17,6 +17,7 @@ from hpctrain.layout.parts import held_shape, whole_shape
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import count_samples
+from hpctrain.parallel.adapters.torch_unfreezing import unwatched
 from hpctrain.parallel.loop_state.torch_loaded_parts import check_model_parts
 from hpctrain.parallel.loop_state.torch_local_hook import LocalHook
 from hpctrain.parallel.loop_state.torch_whole_model import WholeModel, add_state, copied
@@ -116,7 +117,8 @@ class TorchLoopState:
         """The state of an optimizer is only gathered if a rank asks for it; the others answer at the end."""
         self._num_consensus += 1
         try:
-            yield
+            with unwatched(self._model):
+                yield
             while self._has_parts and (number := self._vote(self._world, -1)) >= 0:
                 self._whole.optimizer_state(self._optimizers[number], is_wanted=False)
         finally:

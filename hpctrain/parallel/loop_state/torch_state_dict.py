@@ -1,7 +1,8 @@
 """The state dicts of a torch module and its optimizers, as one process holds them.
 
 torch's own methods write and read them, while whole tensors stand in for those of this rank. So the formats are
-torch's, and hooks, overridden methods and conversions of older formats keep their effect.
+torch's, and hooks, overridden methods and conversions of older formats keep their effect. An optimizer with its own
+code for loading gets its real parameters instead, if this rank has all of them and all of its state.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -18,6 +19,12 @@ from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
+from hpctrain.parallel.loop_state.torch_custom_optimizer import (
+    has_custom_state_dict,
+    load_in_place,
+    replacing,
+    with_inner,
+)
 from hpctrain.parallel.loop_state.torch_whole_model import (
     OptimizerState,
     WholeModel,
@@ -29,11 +36,20 @@ from hpctrain.parallel.loop_state.torch_whole_model import (
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.registry import is_synchronized
 from hpctrain.parallel.state import checksum
+from hpctrain.torch_support.tracing.torch_pytree import tensors_in
 
 if TYPE_CHECKING:
     from hpctrain.parallel.synchronizer import Synchronizer
 
 _MOST_CHARACTERS = 600  # of torch's message, which lists every name
+
+
+class _Loaded(NamedTuple):
+    """What an optimizer has after loading: its whole state, its groups, and the other attributes that were set."""
+
+    state: OptimizerState
+    groups: list[dict[str, Any]]
+    attributes: dict[str, Any]
 
 
 class TorchStateDict:
@@ -49,7 +65,12 @@ class TorchStateDict:
         self._model, self._optimizers = model, optimizers
         self._tensors = {tensor: name for name, tensor in reversed([*persistent_tensors(model)])}
         self._wholes = [WholeModel(whole, synchronizer) for whole, synchronizer in distributed]
-        self._owners = [self._owner_of(optimizer) for optimizer in optimizers]
+        for optimizer in optimizers:
+            self._check_known(optimizer)
+        self._family = with_inner(optimizers)
+        self._owners = {optimizer: whole for whole in self._wholes for optimizer in whole.optimizers}
+        self._is_custom = any(map(has_custom_state_dict, self._family))
+        self._loads_directly = self._is_custom and all(whole.has_plain_optimizers for whole in self._wholes)
         self._local = [
             tensor
             for tensor in self._tensors
@@ -59,12 +80,13 @@ class TorchStateDict:
             raise ModelError(f'"{name}" has no memory yet: after deferred_init, save and load after distribute()')
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
         self._extra_states: dict[torch.nn.Module, Any] = {}
-        self._of_optimizers: list[tuple[OptimizerState, list[dict[str, Any]]]] = []
+        self._saved: list[Any] = []
+        self._loaded: dict[torch.optim.Optimizer, _Loaded] = {}
 
-    def _owner_of(self, optimizer: torch.optim.Optimizer) -> WholeModel | None:
+    def _check_known(self, optimizer: torch.optim.Optimizer) -> None:
         for whole in self._wholes:
             if optimizer in whole.optimizers:
-                return whole
+                return
             if name := next((whole.names[p] for p in _parameters(optimizer) if p in whole.names), ""):
                 raise ModelError(
                     f'this {type(optimizer).__name__} has "{name}", which is distributed, but it was not passed to '
@@ -72,7 +94,6 @@ class TorchStateDict:
                 )
         if is_synchronized(optimizer):
             raise ModelError(f"this {type(optimizer).__name__} is of another model: pass the one that it trains")
-        return None
 
     def gather(self) -> tuple[Any, list[Any]]:
         """Tied weights share their memory, as in torch."""
@@ -86,7 +107,20 @@ class TorchStateDict:
                 value = extra_states[module] if module in extra_states else deepcopy(module.get_extra_state())
                 stack.enter_context(_with_method(module, "get_extra_state", partial(_same, value)))
             of_model = self._model.state_dict()
-        return of_model, [*map(_gather_optimizer, self._optimizers, self._owners)]
+        return of_model, self._gather_optimizers()
+
+    def _gather_optimizers(self) -> list[Any]:
+        states, gathered = {}, []
+        for optimizer in self._family:
+            if owner := self._owners.get(optimizer):
+                whole = owner.optimizer_state(optimizer)
+            else:
+                whole = {key: copied(values, "cpu") for key, values in optimizer.state.items()}
+            states[id(optimizer.state)] = WholeOptimizerState(dict, whole)
+            gathered += [*tensors_in([*whole.values()])]
+        with replacing(self._family, states):
+            saved = [optimizer.state_dict() for optimizer in self._optimizers]
+        return deepcopy(saved, {id(tensor): tensor for tensor in gathered})  # those are copies already
 
     def prepare(self, of_model: Any, of_optimizers: list[Any]) -> Mapping[str, int]:
         """Loads into stand-ins."""
@@ -94,12 +128,12 @@ class TorchStateDict:
         for whole in self._wholes:
             likes |= whole.likes
         self._prepare_model(of_model, likes)
-        for optimizer, state in zip(self._optimizers, of_optimizers, strict=True):
-            self._of_optimizers.append(self._prepare_optimizer(optimizer, state, likes))
+        self._saved = of_optimizers
+        self._prepare_optimizers(likes)
         if not self._wholes:
             return {}
         arrays = {f'"{self._tensors[tensor]}"': values for tensor, values in self._weights.items()}
-        for number, (state, _) in enumerate(self._of_optimizers):
+        for number, (state, _, _) in enumerate(self._loaded.values()):
             for parameter in filter(self._tensors.__contains__, state):
                 for kind, value in state[parameter].items():
                     arrays[f'{kind} of "{self._tensors[parameter]}" in optimizer {number}'] = value
@@ -116,35 +150,55 @@ class TorchStateDict:
             # A hook may allow that some are missing. Changes through `.data` have no version.
             self._weights = {tensor: x.detach() for tensor, x in current().items() if x._version or x.any()}
 
-    def _prepare_optimizer(
-        self, optimizer: torch.optim.Optimizer, state: Any, likes: Mapping[torch.Tensor, torch.Tensor]
-    ) -> tuple[OptimizerState, list[dict[str, Any]]]:
-        """Its whole state and its groups after torch has loaded `state`."""
-        before, groups = optimizer.state, optimizer.param_groups
-        blanks = {p: _blank(likes.get(p, p)) for p in _parameters(optimizer)}
-        optimizer.state = WholeOptimizerState(dict)
-        optimizer.param_groups = [{**group, "params": [blanks[p] for p in group["params"]]} for group in groups]
-        try:
+    def _prepare_optimizers(self, likes: Mapping[torch.Tensor, torch.Tensor]) -> None:
+        """Note what the optimizers have after loading, and leave them as they were."""
+        blanks = {p: p for optimizer in self._family for p in _parameters(optimizer)}
+        if not self._loads_directly:
+            blanks = {p: _blank(likes.get(p, p)) for p in blanks}
+        originals: dict[Any, Any] = {blank: parameter for parameter, blank in blanks.items()}
+        with replacing(self._family, self._stand_ins(blanks)):
+            before = [{**vars(optimizer)} for optimizer in self._family]
             with _refusing("optimizer"):
-                optimizer.load_state_dict(state)
-            originals: dict[Any, Any] = {blank: parameter for parameter, blank in blanks.items()}
-            loaded = {originals.get(key, key): values for key, values in optimizer.state.items()}
-            new_groups = [
-                {**group, "params": [*map(originals.get, group["params"])]} for group in optimizer.param_groups
-            ]
-        finally:
-            optimizer.state, optimizer.param_groups = before, groups
+                self._load_optimizers()
+            for optimizer, attributes in zip(self._family, before, strict=True):
+                self._loaded[optimizer] = _Loaded(
+                    {originals.get(key, key): values for key, values in optimizer.state.items()},
+                    [{**group, "params": [*map(originals.get, group["params"])]} for group in optimizer.param_groups],
+                    {name: value for name, value in vars(optimizer).items() if value is not attributes.get(name, ...)},
+                )
+        for optimizer, loaded in self._loaded.items():
+            self._check_loaded(optimizer, loaded, blanks)
+
+    def _stand_ins(self, blanks: Mapping[torch.Tensor, torch.Tensor]) -> dict[int, Any]:
+        """Return one for the state and the groups of each optimizer, by the `id` of the original."""
+        stand_ins: dict[int, Any] = {}
+        for optimizer in self._family:
+            state = stand_ins[id(optimizer.state)] = WholeOptimizerState(dict)
+            if self._loads_directly:  # it may copy into the state that it has
+                state.update({key: deepcopy(values) for key, values in optimizer.state.items()})
+            for group in optimizer.param_groups:
+                stand_ins.setdefault(id(group), {**group, "params": [blanks[p] for p in group["params"]]})
+            stand_ins[id(optimizer.param_groups)] = [stand_ins[id(group)] for group in optimizer.param_groups]
+        return stand_ins
+
+    def _load_optimizers(self) -> None:
+        for optimizer, saved in zip(self._optimizers, self._saved, strict=True):
+            # Custom code may remove entries, or keep tensors and change them in later steps.
+            load_in_place(optimizer, deepcopy(saved) if self._is_custom else saved)
+
+    def _check_loaded(
+        self, optimizer: torch.optim.Optimizer, loaded: _Loaded, blanks: Mapping[torch.Tensor, torch.Tensor]
+    ) -> None:
         problems = [
             f"it has no option {name}, which {type(optimizer).__name__} needs"
-            for group, new_group in zip(groups, new_groups, strict=True)
+            for group, new_group in zip(optimizer.param_groups, loaded.groups, strict=True)
             for name in optimizer.defaults
             if name in group and name not in new_group
         ]
         if not why_not_sharded(self._model, optimizer):
-            problems += self._wrong_shapes(loaded, blanks)
+            problems += self._wrong_shapes(loaded.state, blanks)
         if problems:
             raise ModelError(_refusal("optimizer", problems[0]))
-        return loaded, new_groups
 
     def _wrong_shapes(self, state: OptimizerState, blanks: Mapping[torch.Tensor, torch.Tensor]) -> Iterator[str]:
         """For an optimizer that updates each element independently; torch would only notice in the next step."""
@@ -162,35 +216,30 @@ class TorchStateDict:
         for tensor, values in self._weights.items():  # every stage computes with the buffers that are in no block
             if type(tensor) is torch.Tensor and tensor.shape == values.shape:
                 tensor.copy_(values)
-        states = {}
-        for optimizer, owner, (state, groups) in zip(self._optimizers, self._owners, self._of_optimizers, strict=True):
-            for group, loaded in zip(optimizer.param_groups, groups, strict=True):
-                group.clear()
-                group.update(loaded)
-            if owner:
-                states[optimizer] = state
-            else:
-                place_state(optimizer, state)
+        states = {} if self._loads_directly else self._set_optimizers()
         for whole in self._wholes:
             whole.load(self._weights, states)
         for module, value in self._extra_states.items():
             module.set_extra_state(deepcopy(value))
+        if self._loads_directly:  # last, because it may read the weights
+            self._loaded.clear()
+            self._load_optimizers()
 
-
-def _gather_optimizer(optimizer: torch.optim.Optimizer, owner: WholeModel | None) -> Any:
-    before, groups = optimizer.state, optimizer.param_groups
-    if owner:
-        whole = owner.optimizer_state(optimizer)
-    else:
-        whole = {key: copied(values, "cpu") for key, values in before.items()}
-    optimizer.state = WholeOptimizerState(dict, whole)
-    optimizer.param_groups = [
-        {name: value if name == "params" else deepcopy(value) for name, value in group.items()} for group in groups
-    ]
-    try:
-        return optimizer.state_dict()
-    finally:
-        optimizer.state, optimizer.param_groups = before, groups
+    def _set_optimizers(self) -> dict[torch.optim.Optimizer, OptimizerState]:
+        """Give them what `prepare` has noted. Returns the states of distributed ones, of which ranks keep parts."""
+        states = {}
+        for optimizer, (state, groups, attributes) in self._loaded.items():
+            vars(optimizer).update(attributes)
+            for group, loaded in zip(optimizer.param_groups, groups, strict=True):
+                group.clear()
+                group.update(loaded)
+            if not state and optimizer not in self._optimizers:  # its wrapper does not save it
+                continue
+            if optimizer in self._owners:
+                states[optimizer] = state
+            else:
+                place_state(optimizer, state)
+        return states
 
 
 @contextmanager

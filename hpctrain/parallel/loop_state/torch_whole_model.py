@@ -51,6 +51,14 @@ class WholeModel:
             for name, (shape, dtype) in kinds.items()
         }
 
+    @property
+    def has_plain_optimizers(self) -> bool:
+        """Whether its optimizers have whole parameters and keep all of their state themselves, as in one process."""
+        plan = self._synchronizer.plan
+        if plan.axes["pipeline"].size * plan.axes["tensor"].size > 1 or plan.weight_sync.has_optimizer_state:
+            return False
+        return not any(map(self._state.has_own_memory, range(len(self.optimizers))))
+
     def _segments(self) -> Iterable[Segment]:
         return self._synchronizer.state.in_whole_model(self._state.tensors(with_untrained=self._is_first))
 

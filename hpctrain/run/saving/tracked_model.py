@@ -61,8 +61,15 @@ class TrackedModel:
         import torch
 
         from hpctrain.parallel.adapters.torch_hidden_state import visible
+        from hpctrain.parallel.adapters.torch_parameters import options_of
+        from hpctrain.parallel.loop_state.torch_custom_optimizer import has_custom_state_dict
         from hpctrain.parallel.loop_state.torch_whole_model import has_extra_state
 
+        if any(map(has_custom_state_dict, self.optimizers)):
+            return False
+        parameters = [parameter for optimizer in self.optimizers for parameter in options_of(optimizer)]
+        if len({*parameters}) < len(parameters):  # the name of an array tells its parameter, but not its optimizer
+            return False
         with self.synchronizer.state.local():
             states = [(key, state) for optimizer in self.optimizers for key, state in optimizer.state.items()]
         return not any(map(has_extra_state, self.module.modules())) and all(
@@ -91,15 +98,25 @@ class TrackedModel:
             raise ValueError(f"its optimizers had {before} groups of parameters, and have {now}")
         for optimizer, groups in zip(self.optimizers, saved, strict=True):
             for group, options in zip(getattr(optimizer, "param_groups", [vars(optimizer)]), groups, strict=True):
-                group.update(options)
+                group.update(_with_tensors_copied(options))
 
 
 def _options_of(optimizer: Any) -> list[dict[str, Any]]:
     if not hasattr(optimizer, "param_groups"):
         return [{"lr": optimizer.lr}]
+    from hpctrain.parallel.loop_state.torch_custom_optimizer import has_custom_state_dict
+
     # How torch computes an update may depend on the device of this start.
-    left_out = ("params", "param_names", "fused", "foreach", "capturable")
-    return [{key: value for key, value in group.items() if key not in left_out} for group in optimizer.param_groups]
+    left_out = ["params", "param_names", "fused", "foreach", "capturable"]
+    if has_custom_state_dict(optimizer):  # which decides how functions are saved
+        left_out += [key for group in optimizer.param_groups for key, value in group.items() if callable(value)]
+    groups = [{key: value for key, value in group.items() if key not in left_out} for group in optimizer.param_groups]
+    return [*map(_with_tensors_copied, groups)]
+
+
+def _with_tensors_copied(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Schedulers change an option that is a tensor in place."""
+    return {key: value.detach().clone() if hasattr(value, "detach") else value for key, value in options.items()}
 
 
 def tracked_model(thing: Any) -> TrackedModel | None:

@@ -105,8 +105,9 @@ class StepTimer:
             sections.enter_context(self.section("optimizer"))
             if optimizer is self._optimizers[0]:
                 is_of_torch = hasattr(optimizer, "param_groups")
-                rate = as_scalar(optimizer.param_groups[0]["lr"] if is_of_torch else optimizer.lr)
-                self.learning_rate = rate * 1  # a copy: schedulers change a tensor in place
+                rate = optimizer.param_groups[0].get("lr") if is_of_torch else optimizer.lr
+                if rate is not None and not callable(rate):  # else the optimizer chooses it
+                    self.learning_rate = as_scalar(rate) * 1  # a copy: schedulers change a tensor in place
 
         with ExitStack() as hooks:
             hooks.callback(optimizer.register_step_pre_hook(begin).remove)

@@ -121,8 +121,13 @@ def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer, dtype
             f"optimizer() of the task {type(task).__name__} must return a torch optimizer, or a list of them; return a "
             "scheduler from schedule(self, optimizer, total_steps)"
         )
-    groups = [group for one in one_or_more(optimizer) for group in one.param_groups]
+    groups = groups_with_rate(optimizer)
     base = next((float(group["lr"]) for group in groups if group["lr"]), 1.0)
     for group in groups:
         group["lr_factor"] = float(group["lr"]) / base
     return optimizer, base
+
+
+def groups_with_rate(optimizer: Any) -> list[dict[str, Any]]:
+    """Return the groups of one or several optimizers, except those for which the optimizer chooses the rate."""
+    return [group for one in one_or_more(optimizer) for group in one.param_groups if group.get("lr") is not None]

@@ -49,6 +49,7 @@ from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import (
     checked_inputs,
     create_module,
+    groups_with_rate,
     optimizer_of,
     seeded,
     try_out,
@@ -397,6 +398,6 @@ class _TimedTaskEngine(LoopChunks, TorchEngine):
     def step(self, learning_rate: float) -> None:
         """Of all optimizers."""
         for optimizer in one_or_more(self.optimizer):
-            for group in optimizer.param_groups:
+            for group in groups_with_rate(optimizer):
                 group["lr"] = learning_rate
             optimizer.step()

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from math import nan
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -33,7 +34,7 @@ from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import TaskEngine
-from hpctrain.train.tasks.torch_task_model import optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_model import groups_with_rate, optimizer_of, seeded, try_out
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 from hpctrain.train.weights_origin import pretrained_of, read_origin
@@ -126,14 +127,14 @@ class UserTask:
             num_micro_batches=plan.accumulation.num_micro_batches,
         )
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
-        first = one_or_more(optimizer)[0]
+        has_own_schedule = scheduler is not None or not groups_with_rate(optimizer)
         return TaskOnRank(
             synchronizer=synchronizer,
-            engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=scheduler is not None),
+            engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule),
             data=data,
             train_loader=_train_loader(loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
-            learning_rate=of_settings if scheduler is None else lambda *_: float(first.param_groups[0]["lr"]),
+            learning_rate=partial(_present_rate, optimizer) if has_own_schedule else of_settings,
             model_name=f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",
             state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
@@ -157,11 +158,10 @@ class UserTask:
 
     def _track(self, module: Any, optimizer: Any, callbacks: Sequence[Callback], *, keeps_options: bool) -> None:
         """`keeps_options`: those of the optimizers are the ones of this start, which may have other settings."""
-        groups = [group for one in one_or_more(optimizer) for group in one.param_groups]
-        options = [{**group} for group in groups]
+        options = [(group, _chosen_options(one, group)) for one in one_or_more(optimizer) for group in one.param_groups]
         self._run.tracked.add({"model": module})
-        for group, before in zip(groups, options, strict=True) if keeps_options else ():
-            group.update(before)
+        for group, chosen in options if keeps_options else ():
+            group.update(chosen)
         others: dict[str, Any] = {"task": self._task}
         for callback in callbacks:
             name = type(callback).__name__
@@ -195,6 +195,18 @@ class SchedulerSteps(Callback):
         """Of all of them."""
         for scheduler, saved in zip(self._schedulers, state["schedulers"], strict=True):
             scheduler.load_state_dict(saved)
+
+
+def _present_rate(optimizer: Any, *_: int) -> float:
+    return next((float(group["lr"]) for group in groups_with_rate(optimizer)), nan)
+
+
+def _chosen_options(optimizer: Any, group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of a group that are settings. Other people's optimizers also keep sums and counts there."""
+    if type(optimizer).__module__.startswith(("torch.optim.", "hpctrain.")):
+        return {**group}
+    settings = ("lr_factor", "weight_decay", "momentum", "betas", "eps", "fused", "foreach", "capturable")
+    return {name: group[name] for name in settings if name in group}
 
 
 def _callbacks_of(task: Task, scheduler: Any) -> list[Callback]:
