@@ -33,7 +33,7 @@ with hpctrain.Run("my_loop", dir=options.dir) as run:
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     model, optimizer = hpctrain.distribute(model, optimizer)
-    torch.manual_seed(run.seed + 1 + run.world.rank)  # dropout, if you add it, should differ between ranks
+    torch.manual_seed(run.seed + 1 + hpctrain.replica(model)[0])  # dropout should differ between replicas
     run.track(model=model, optimizer=optimizer, scheduler=scheduler)  # saved in checkpoints, and loaded here
 
     def losses(points: torch.Tensor, heights: torch.Tensor) -> torch.Tensor:

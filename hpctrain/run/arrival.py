@@ -144,7 +144,7 @@ class LoopArrival:
         call, number = self._landmark
         place = f"{self._position.phase} {call} {number}"
         if self.is_pending:
-            self._edits.compare(place, is_before_loops=not self._has_skipped)
+            self._edits.compare(place, is_before_loops=not self._has_skipped, ends_with_track=call == "track")
         else:
             self._edits.record(place)
 

@@ -7,6 +7,7 @@ the loaded rate by ten. So checkpoints record what the set-up did to each number
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager, suppress
 from copy import copy
@@ -17,6 +18,7 @@ from zlib import crc32
 
 from hpctrain.run.saving.tracked import LOOP, TrackedState
 
+_MOST_BYTES = 2**20  # a longer file among the arguments holds data, not settings
 _MOST_PLACES = 32  # a script may have thousands of loops
 _MOST_ENTRIES = 256  # a longer dict or list holds results, not options
 
@@ -26,6 +28,16 @@ class _Option(NamedTuple):
     holder: MutableMapping[Any, Any]
     key: Any
     is_of_optimizer: bool
+
+    def get(self) -> Any:
+        value = self.holder[self.key]
+        return value.item() if _is_scalar_tensor(value) else copy(value)
+
+    def set(self, value: Any) -> None:
+        if _is_scalar_tensor(self.holder[self.key]):
+            self.holder[self.key].detach().fill_(value)
+        else:
+            self.holder[self.key] = value
 
 
 class SetUpEdits:
@@ -57,18 +69,25 @@ class SetUpEdits:
         if edits and len(self._recorded) < _MOST_PLACES:
             self._recorded[place] = edits
 
-    def compare(self, place: str, *, is_before_loops: bool) -> None:
+    def compare(self, place: str, *, is_before_loops: bool, ends_with_track: bool) -> None:
         """Set-up that the checkpoint has behind it ends at this place."""
         options = self._options()
         for label, edit in self._take_edits().items():
-            earlier = self._recorded.get(place, {}).get(label)
-            if edit[0] == edit[1] or (earlier and _is_same_edit(edit, earlier)):
+            if edit[0] == edit[1] or not self._may_be_set(options[label], is_before_loops=is_before_loops):
                 continue
-            # Before its loops, an unchanged script can only have another value from a file or the environment.
-            # After a skipped loop it also computes other results, which must not count.
-            if is_before_loops or (options[label].is_of_optimizer and not self._is_same_program):
+            earlier = self._recorded.get(place, {}).get(label)
+            # An edited script may go back to the first rate. Before `track`, that is rather a new scheduler's doing.
+            may_be_new_line = options[label].is_of_optimizer and not (self._is_same_program or ends_with_track)
+            if not earlier or not _is_same_edit(edit, earlier) or (may_be_new_line and earlier[0] == earlier[1]):
                 self._set_anew.add(label)
                 self._recorded.setdefault(place, {})[label] = edit
+
+    def _may_be_set(self, option: _Option, *, is_before_loops: bool) -> bool:
+        """Whether another value is more likely meant than computed from the weights of a later step."""
+        if option.is_of_optimizer:  # an unchanged script may have it from the environment
+            return is_before_loops or not self._is_same_program
+        may_be_result = isinstance(self._tracked.objects[option.tracked_name], dict)
+        return is_before_loops and not (may_be_result and self._is_same_program)
 
     def note_loaded(self, names: Collection[str]) -> None:
         """These objects have the values of the checkpoint again."""
@@ -80,12 +99,12 @@ class SetUpEdits:
         of_script = self._values()
         yield
         for label, option in self._options().items():
-            saved = option.holder[option.key]
+            saved = option.get()
             value = of_script.get(label, saved)
             if value == saved or value != value:
                 continue
             if label in self._set_anew:
-                option.holder[option.key] = value
+                option.set(value)
                 self._note(f"{label} is {_shown(value)}, as the script has set it; the checkpoint had {_shown(saved)}")
             elif option.is_of_optimizer:
                 self._note(
@@ -99,7 +118,7 @@ class SetUpEdits:
         return {label: (before[label], value) for label, value in self._values().items() if label in before}
 
     def _values(self) -> dict[str, Any]:
-        return {label: copy(option.holder[option.key]) for label, option in self._options().items()}
+        return {label: option.get() for label, option in self._options().items()}
 
     def _options(self) -> dict[str, _Option]:
         """By labels such as "lr of model's group 0"."""
@@ -119,12 +138,18 @@ class SetUpEdits:
                 if len(holder) > _MOST_ENTRIES:
                     continue
                 for key, value in holder.items():
-                    if _is_option(value):
+                    if _is_option(value) or (groups and _is_scalar_tensor(value)):
                         options[f"{key} of {title}"] = _Option(name, holder, key, bool(groups))
         return options
 
 
+def _is_scalar_tensor(value: Any) -> bool:
+    return hasattr(value, "fill_") and value.numel() == 1
+
+
 def _is_option(value: Any) -> bool:
+    if isinstance(value, Counter):  # the milestones of a scheduler
+        return len(value) <= _MOST_ENTRIES and all(isinstance(key, int) for key in value)
     if type(value) in (list, tuple):
         return 0 < len(value) <= _MOST_ENTRIES and all(isinstance(item, int | float) for item in value)
     return isinstance(value, int | float | str)
@@ -139,7 +164,7 @@ def _is_same_edit(edit: tuple[Any, Any], earlier: tuple[Any, Any]) -> bool:
     if all(isinstance(value, list | tuple) for value in (*edit, *earlier)):
         items = zip(zip(*edit, strict=False), zip(*earlier, strict=False), strict=False)
         return all(_is_same_edit(*pair) for pair in items)
-    if any(isinstance(value, list | tuple | str) for value in (*edit, *earlier)):
+    if any(isinstance(value, list | tuple | str | Counter) for value in (*edit, *earlier)):
         return False
     has_same_factor = bool(earlier_before) and isclose(after * earlier_before, earlier_after * before)
     return has_same_factor or isclose(after - before, earlier_after - earlier_before)
@@ -151,8 +176,10 @@ def _shown(value: Any) -> str:
 
 def _checksum_of_program() -> int:
     checksum = crc32(ascii(sys.argv[1:]).encode())
-    with suppress(OSError):
-        script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
-        if script.is_file():
-            checksum = crc32(script.read_bytes(), checksum)
+    script = getattr(sys.modules["__main__"], "__file__", None) or ""
+    configs = [word.rpartition("=")[2] for word in sys.argv[1:] if word.endswith((".json", ".toml", ".yaml", ".yml"))]
+    for path in map(Path, [script, *configs]):
+        with suppress(OSError):
+            if path.is_file() and path.stat().st_size <= _MOST_BYTES:
+                checksum = crc32(path.read_bytes(), checksum)
     return checksum

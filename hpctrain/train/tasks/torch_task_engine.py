@@ -232,7 +232,8 @@ class TaskEngine(LoopChunks):
         """Of all optimizers."""
         for optimizer in self.optimizer:
             for group in () if self._has_own_schedule else optimizer.param_groups:
-                group["lr"] = learning_rate * group.get("lr_factor", 1.0)
+                if group.get("lr") is not None:
+                    group["lr"] = learning_rate * group.get("lr_factor", 1.0)
             optimizer.step()
 
 

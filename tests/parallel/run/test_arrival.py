@@ -1,8 +1,10 @@
 """Scripts with set-up, phases and folds are stopped after every step, and end as they do in plain torch."""
 
 import json
+import shutil
 import signal
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 import torch
@@ -97,10 +99,11 @@ def phases(script):
 def aliases(script):
     script.begin()
     average = torch.zeros(2)
-    state = {"inner": {"average": average}, "best": script.model.bias.detach(), "count": 0}
+    state = {"inner": {"average": average}, "best": script.model.bias.detach(), "count": 0, "baseline": 0.0}
     script.run.track(state=state)
     history = state.setdefault("history", [])
     state["count"] += 10
+    state["baseline"] = script.model.bias.sum().item()
 
     def update():
         average.add_(1)
@@ -163,15 +166,16 @@ def test_a_script_may_itself_leave_out_finished_folds(folder, loop):
     assert finished == [[0, 0], [1, 1], [2, 2]]
 
 
-def test_a_new_rate_takes_effect_once(group, folder, monkeypatch, capfd):
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_a_new_rate_takes_effect_once(group, folder, monkeypatch, capfd, kind):
     def first_rate(rate, steps):
-        monkeypatch.setattr("sys.argv", ["train.py", str(rate), str(steps)])
-        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 1.0)
+        monkeypatch.setattr("sys.argv", ["train.py", str(rate)])
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], kind(1.0))
         with hpctrain.Run("test", *QUIET, dir=folder) as run:
             run.track(optimizer=optimizer)
-            optimizer.param_groups[0]["lr"] = rate
+            optimizer.param_groups[0]["lr"] = kind(rate)
             for _ in run.steps(steps):
-                used = optimizer.param_groups[0]["lr"]
+                used = float(optimizer.param_groups[0]["lr"])
                 optimizer.param_groups[0]["lr"] /= 2
                 run.step()
         return used
@@ -181,3 +185,13 @@ def test_a_new_rate_takes_effect_once(group, folder, monkeypatch, capfd):
         output = "".join(capfd.readouterr())
         assert "is 3, as the script has set it; the checkpoint had 0.25" in output
         assert "is 1.5, as in the checkpoint" in output
+
+
+def test_a_stored_checkpoint_with_its_set_up_is_resumed(group, folder):
+    """One rank wrote it with `warm_up`, a loop over steps and training.max_steps=1. Do not write it again."""
+    if group.rank == 0:
+        shutil.copytree(Path(__file__).with_name("set_up_checkpoint"), folder / "checkpoints")
+    group.barrier()
+    result, starts = until_complete(folder, warm_up, "steps")
+    assert starts == 1
+    torch.testing.assert_close(result, warm_up(Script(Plain(), "steps")), rtol=0, atol=1e-12)
