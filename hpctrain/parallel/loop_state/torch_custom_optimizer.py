@@ -60,7 +60,8 @@ def load_in_place(optimizer: Optimizer, saved: Any) -> None:
     before = [(member.state, member.param_groups) for member in family]
     optimizer.load_state_dict(saved)
     for member, (state, groups) in zip(family, before, strict=True):
-        for old, new in [(state, member.state), *zip(groups, member.param_groups, strict=True)]:
+        pairs: list[tuple[Any, Any]] = [(state, member.state), *zip(groups, member.param_groups, strict=True)]
+        for old, new in pairs:
             if new is not old:
                 old.clear()
                 old.update(new)
