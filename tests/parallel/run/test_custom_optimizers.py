@@ -15,7 +15,7 @@ import hpctrain
 from hpctrain.parallel.loop_state.torch_custom_optimizer import with_inner
 from hpctrain.run.saving.tracked_model import tracked_model
 
-pytestmark = pytest.mark.mpi(min_size=2)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.most_ranks(2)]
 
 X, Y = torch.randn(2, 12, 4, dtype=torch.double, generator=torch.Generator().manual_seed(0))
 
@@ -130,10 +130,10 @@ def undisturbed(create, **options):
     return model.state_dict()
 
 
-def distributed(create, **options):
+def distributed(group, create, **options):
     model = network()
     optimizer = create(model.parameters())
-    hpctrain.distribute(model, with_inner([optimizer]), **options)
+    hpctrain.distribute(model, with_inner([optimizer]), group=group, **options)
     return model, optimizer
 
 
@@ -142,16 +142,16 @@ CASES = [*((create, "none") for create in KINDS), (with_hooks, "optimizer")]
 
 
 @pytest.fixture
-def folder(tmp_path):
-    return hpctrain.init().comm.gather_objects(str(tmp_path / "run"))[0]
+def folder(group, tmp_path):
+    return group.comm.gather_objects(str(tmp_path / "run"))[0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("create", "shard"), CASES)
-def test_a_run_resumes(create, shard, folder):
+def test_a_run_resumes(group, create, shard, folder):
     for steps in (2, 4):
         with hpctrain.Run("custom", dir=folder) as run:
-            model, optimizer = distributed(create, shard=shard)
+            model, optimizer = distributed(group, create, shard=shard)
             run.track(model=model, optimizer=optimizer)
             numbers = []
             for number in run.steps(steps):
@@ -164,8 +164,8 @@ def test_a_run_resumes(create, shard, folder):
 
 
 @pytest.mark.parametrize(("create", "shard"), CASES)
-def test_one_state_is_loaded_again_and_again(create, shard):
-    model, optimizer = distributed(create, shard=shard)
+def test_one_state_is_loaded_again_and_again(group, create, shard):
+    model, optimizer = distributed(group, create, shard=shard)
     saved = optimizer if create is Delegating else with_inner([optimizer])
     step(model, optimizer)
     state = hpctrain.state_dict(model, saved)
@@ -176,8 +176,8 @@ def test_one_state_is_loaded_again_and_again(create, shard):
         hpctrain.load_state_dict(model, saved, state)
 
 
-def test_a_refused_state_changes_no_attribute():
-    model, optimizer = distributed(Attributes)
+def test_a_refused_state_changes_no_attribute(group):
+    model, optimizer = distributed(group, Attributes)
     state = hpctrain.state_dict(model, optimizer)
     del state["optimizer"]["sums"]
     step(model, optimizer)
@@ -187,17 +187,17 @@ def test_a_refused_state_changes_no_attribute():
 
 
 @pytest.mark.parametrize("options", [{}, {"shard": "optimizer"}, {"precision": "bf16_mixed"}])
-def test_the_hooks_of_hpctrain_leave_the_save_parallel(options):
+def test_the_hooks_of_hpctrain_leave_the_save_parallel(group, options):
     model = nn.Linear(4, 4)
-    hpctrain.distribute(model, Adam(model.parameters()), **options)
+    hpctrain.distribute(model, Adam(model.parameters()), group=group, **options)
     assert tracked_model(model).has_only_arrays()
 
 
 @pytest.mark.parametrize("is_trained", [True, False])
-def test_a_module_that_is_saved_whole_needs_only_its_classes(is_trained):
+def test_a_module_that_is_saved_whole_needs_only_its_classes(group, is_trained):
     model = network()
     model[0].requires_grad_(is_trained)
-    hpctrain.distribute(model, Adam(model.parameters()))
+    hpctrain.distribute(model, Adam(model.parameters()), group=group)
     with hpctrain.consensus(model):
         torch.save([model, deepcopy(model)], file := io.BytesIO())
     with torch.serialization.safe_globals([nn.Sequential, nn.Linear]):

@@ -93,7 +93,9 @@ def test_seeds_of_workers(group, folder, dataset, stages, expected):
     for seed in (0, 1):
         with hpctrain.Run("seeds", *QUIET, dir=folder / str(seed), seed=seed) as run:
             model = Noisy().model()
-            model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1), pipeline=stages)
+            model, optimizer = hpctrain.distribute(
+                model, torch.optim.SGD(model.parameters(), 0.1), pipeline=stages, group=group
+            )
             run.track(model=model, optimizer=optimizer)
             loader = run.loader(dataset(), 2, num_workers=1, worker_init_fn=keep_seed)
             for _ in run.epochs(2):
