@@ -35,7 +35,8 @@ from hpctrain.launch.world import World, joined_world
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.device import use_torch_device
 from hpctrain.run.gpu import use_gpu
-from hpctrain.run.loader import RunLoader, batch_source
+from hpctrain.run.loader import RunLoader
+from hpctrain.run.loading.source_choice import batch_source
 from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reports import RunReports

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from itertools import tee
 from typing import TYPE_CHECKING, Any, Protocol
@@ -37,6 +37,7 @@ class LoadedBatch:
         global_size: of the global batch.
         is_last: whether it is known to be the last one of the pass.
         state: what `BatchSource.batches` needs to continue after it, besides the position; see `state_tree`.
+        places: of its samples in the global batch; None if the replicas take samples in turn.
     """
 
     data: Any
@@ -44,6 +45,7 @@ class LoadedBatch:
     global_size: int
     is_last: bool
     state: Any = None
+    places: Sequence[int] | None = None
 
 
 class BatchSource(Protocol):

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.errors import DataError
-from hpctrain.run.loader import num_samples_of
+from hpctrain.run.loading.source_choice import num_samples_of
 from hpctrain.run.loading.torch_reader import SampleReader
 from hpctrain.run.loading.torch_stream_source import is_stream
 from hpctrain.train.task import Task, overrides
