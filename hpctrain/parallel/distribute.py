@@ -179,13 +179,13 @@ def distribute(
 
 def _distribute_again(model: Any, optimizer: Any, options: Mapping[str, Any]) -> None:
     old = synchronizer_of(model, "distribute()")
-    num_steps, has_filler, num_fillers = old.num_steps, old.has_filler, old.num_fillers_left_out
+    num_steps, has_filler, is_filler = old.num_steps, old.has_filler, old.is_filler
     privacy = old.privacy
     del old  # with its buckets
     close(model)
     distribute(model, optimizer, **options)
     new = synchronizer_of(model, "distribute()")
-    new.num_steps, new.num_fillers_left_out, new.privacy = num_steps, num_fillers, privacy
+    new.num_steps, new.is_filler, new.privacy = num_steps, is_filler, privacy
     new.note_filler(is_filler=has_filler)
 
 

@@ -84,6 +84,7 @@ class Synchronizer:
         loop_state: of a torch module in the user's loop.
         settings: from which the plan was built; None for a plan of the user.
         has_filler: whether the loop's batch only fills in for a rank without samples; see `note_filler`.
+        is_filler: asks the run the same about an input, which may be of a batch that was read ahead.
         unfreezing: of such a module with frozen parameters.
         privacy: makes the passes of a step instead of the schedule, in a differentially private run.
         serves_loop: whether a user's code has the model; see `serve_loop`.
@@ -122,7 +123,8 @@ class Synchronizer:
         self._norm: Number = math.nan
         self._known_norm: float | None = None  # see `use_norm`
         self.settings: Parallel | None = None
-        self.has_filler, self.num_fillers_left_out = False, 0
+        self.has_filler = False
+        self.is_filler: Callable[[Any], bool] | None = None
         self.join_hooks: JoinHooks = EvenSteps()
         self.chunks: TorchChunks | None = None
         self.layers: SplitLayers | None = None
@@ -240,12 +242,11 @@ class Synchronizer:
         if self.stage and self.stage.finite:
             self.stage.finite.exchange(action)
 
-    def note_filler(self, *, is_filler: bool) -> int:
-        """Say whether the next passes are of a filler. Returns how many `forward_backward` has left out."""
+    def note_filler(self, *, is_filler: bool) -> None:
+        """Say whether the next passes are of a filler."""
         if is_filler != self.has_filler and self.loop_state:
             self.loop_state.count_samples(counts=not is_filler)
         self.has_filler = is_filler
-        return self.num_fillers_left_out
 
     def before_batch(self) -> None:
         """Called before `forward_backward` compares its arguments. All ranks."""

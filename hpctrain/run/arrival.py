@@ -2,16 +2,18 @@
 
 On its way there the script repeats its set-up, and the code between the loops that it skips. The checkpoint already has
 their effects. The place is an epoch, or the code between two loops over epochs, and within that a landmark: the last
-call of `run.track` or `run.steps` before the save.
+call of `run.track` or `run.steps` before the save, or the loop over a loader that made the step.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.saved_passes import SavedPass
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run.saving.tracked import TrackedState
@@ -20,25 +22,26 @@ _BEGINNING = ("epochs", 0)
 
 
 class LoopArrival:
-    """All ranks call each method.
+    """All ranks call each method."""
 
-    Attributes:
-        is_in_steps: whether the script is in a loop over `run.steps`.
-    """
-
-    def __init__(self, tracked: TrackedState, position: LoopPosition, note: Callable[[str], None]) -> None:
+    def __init__(
+        self, tracked: TrackedState, position: LoopPosition, passes: PassLog, note: Callable[[str], None]
+    ) -> None:
         self._tracked = tracked
         self._position = position
+        self._passes = passes
         self._note = note
         self._edits = SetUpEdits(tracked, note)
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
         self._target: tuple[str, int] | None = None
         self._has_skipped = False
-        self.is_in_steps = False
+        self._has_resumed_pass = False
 
     def state_dict(self) -> dict[str, Any]:
-        return {"landmark": self._target or self._landmark, "edits": self._edits.state_dict()}
+        is_in_pass = any(saved.loads == "all" for saved in self._passes.saved())
+        landmark = ("pass", self._calls["track"]) if is_in_pass else self._landmark
+        return {"landmark": self._target or landmark, "edits": self._edits.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Checkpoints of version 0.1.0 have no `state`."""
@@ -62,7 +65,7 @@ class LoopArrival:
 
     def track(self, objects: Mapping[str, Any]) -> None:
         """See `Run.track`."""
-        is_landmark = not (self.is_in_steps or self._position.open_passes)
+        is_landmark = not (self._position.steps_loop or self._passes.is_in_pass())
         if is_landmark:
             self._count("track")
         self._end_set_up()
@@ -74,7 +77,7 @@ class LoopArrival:
             self._edits.note_loaded(objects)
             self._tracked.restore_generators()
         if is_there:
-            self._load(just_loaded=objects)
+            self._load(left_out=objects)
             self._target = None
         self._edits.begin()
 
@@ -87,12 +90,14 @@ class LoopArrival:
         elif self._position.loops_ahead:
             self._note_skipped()
 
-    def leave_epochs(self, *, is_skipped: bool) -> None:
+    def leave_epochs(self, *, is_skipped: bool, is_complete: bool) -> None:
         """The position has left it."""
         self.begin_section()
         if is_skipped and self._position.loops_ahead is None:
             self._load_at_beginning()
         elif not is_skipped:
+            if self._target and self._target[0] == "pass" and is_complete:
+                self._load()  # the run has no steps left
             self._target = None
         self._edits.begin()
 
@@ -114,20 +119,47 @@ class LoopArrival:
                 self._target = None
             elif self._target[0] != "unknown":
                 self._note_skipped()
-        self.is_in_steps = True
+                self._passes.skip_steps()
+                self._position.restore_counts()
         try:
             yield
         finally:
-            self.is_in_steps = False
             self._edits.begin()
 
-    def resume_pass(self) -> None:
-        """A loader goes on with a pass that was open in the checkpoint."""
-        if self.is_in_steps:
+    def begin_pass(self, saved: SavedPass | None) -> None:
+        """A loader is asked for its first batch. Any rank, unless the pass had steps."""
+        if self._position.steps_loop:
             return
-        self._tracked.restore_generators()  # the code before the pass may have drawn again
-        if self._target and self._target[0] != "steps":
+        if saved is None:
+            if not self.is_pending:
+                self._edits.record(self._name_of(self._place_of_pass), goes_on=True)
+        elif not saved.is_open:
+            if saved.has_steps and saved.drives and self.is_pending:
+                self._end_set_up(self._place_of_pass)
+                self._note_skipped()
+        elif self._position.loops_ahead is not None:
+            return
+        elif saved.loads == "all":
+            self._end_set_up(self._place_of_pass)
+            self._load()
             self._target = None
+        elif saved.loads == "generators" and not self._has_resumed_pass:
+            self._has_resumed_pass = True
+            self._tracked.restore_generators()  # the code before the pass may have drawn again
+            if self._target and self._target[0] != "steps":
+                self._target = None
+
+    def begin_set_up(self) -> None:
+        """An epoch begins, or a loop over a loader has ended."""
+        self._edits.begin()
+
+    def end_step(self) -> None:
+        """What has changed since the set-up is the work of training."""
+        self._edits.end()
+
+    @property
+    def _place_of_pass(self) -> tuple[str, int]:
+        return "pass", self._passes.num_finished
 
     def end(self) -> None:
         """Training goes on, even if an edited script has not come by the landmark."""
@@ -140,25 +172,30 @@ class LoopArrival:
     def _is_at_target(self) -> bool:
         return self._position.loops_ahead is None and self._landmark == self._target
 
-    def _end_set_up(self) -> None:
-        call, number = self._landmark
-        place = f"{self._position.phase} {call} {number}"
+    def _name_of(self, landmark: tuple[str, int]) -> str:
+        return f"{self._position.phase} {landmark[0]} {landmark[1]}"
+
+    def _end_set_up(self, landmark: tuple[str, int] | None = None) -> None:
+        landmark = landmark or self._landmark
+        call, place = landmark[0], self._name_of(landmark)
         if self.is_pending:
-            self._edits.compare(place, is_before_loops=not self._has_skipped, ends_with_track=call == "track")
+            is_first = not (self._has_skipped or (call == "pass" and self._position.is_inside))
+            self._edits.compare(place, is_before_loops=is_first, ends_with_track=call == "track")
         else:
             self._edits.record(place)
 
     def _load_at_beginning(self) -> None:
         if self._target:
             is_there = self._is_at_target()
-            self._load(may_differ=not is_there)
+            is_later = self._target[0] == "pass"  # a model is too large to be read a third time
+            self._load(self._tracked.model_names if is_later else (), may_differ=not is_there)
             if is_there:
                 self._target = None
             self._has_skipped = False
 
-    def _load(self, just_loaded: Mapping[str, Any] | None = None, *, may_differ: bool = False) -> None:
+    def _load(self, left_out: Collection[str] = (), *, may_differ: bool = False) -> None:
         with self._edits.keeping_new_values():
-            self._tracked.load_again(just_loaded or {}, may_differ=may_differ)
+            self._tracked.load_again(left_out, may_differ=may_differ)
         self._tracked.restore_generators()
 
     def _note_skipped(self) -> None:

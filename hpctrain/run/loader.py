@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from dataclasses import replace
+from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
+from hpctrain.run.loading.batch_source import BatchSource, IndexedSource, LoadedBatch
 
 if TYPE_CHECKING:
+    from hpctrain.run.following.passes import Feed, LoaderPass
+    from hpctrain.run.following.script_stack import ScriptCall
     from hpctrain.run.script_loop import ScriptLoop
 
 
@@ -28,12 +31,14 @@ class RunLoader:
         self._loop = loop
         self.source = replace(source, order=loop.position.order) if isinstance(source, IndexedSource) else source
         self.dataset, self.batch_size = dataset, batch_size
+        self._name = loop.passes.name_loader(source.description)
+        self.feed: Feed | None = None  # of the current batch
         self.index, self.global_size, self.is_last, self._is_filler = -1, 0, False, False
 
     @property
     def is_filler(self) -> bool:
         """See the class."""
-        self._loop.is_filler_handled = True
+        self._loop.served.is_filler_handled = True
         return self._is_filler
 
     def __len__(self) -> int:
@@ -42,31 +47,45 @@ class RunLoader:
         return self.source.length
 
     def __iter__(self) -> Iterator[Any]:
+        return self._iterate(self._loop.stack.call())
+
+    def _iterate(self, call: ScriptCall) -> Iterator[Any]:
         loop = self._loop
         traffic = loop.run.world.traffic
-        current = loop.begin_pass(self.source)
-        if not current.is_open:
-            return
+        current = loop.begin_pass(self.source, self._name, call)
         is_alone = None  # whether the loop has done without other ranks for all batches so far
+        is_exhausted = False
         try:
-            with closing(
-                self.source.batches(current.key, loop.replica(), current.num_batches, current.state)
-            ) as batches:
-                while not (loop.is_over and current.has_steps):
+            with closing(self._batches(current)) as batches:
+                while current.is_open and not (loop.is_over and current.has_steps):
                     with loop.run.timer.section("data"):
                         batch = next(batches, None)
                     if batch is None:
+                        is_exhausted = True
                         break
-                    current.advance(batch)
-                    if is_alone and not batch.num_samples and not getattr(self.source, "is_poisson", False):
+                    loop.passes.add_batch(current, batch)
+                    is_evaluation = is_alone and not (current.has_steps or current.feed.window.has_queue)
+                    if is_evaluation and not batch.num_samples and not getattr(self.source, "is_poisson", False):
                         continue  # such a loop adds up its own sums, in which a filler would count
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
-                    self.global_size = batch.global_size
-                    self._is_filler, before = not batch.num_samples, traffic.seconds
-                    with loop.serving(current):
+                    self.global_size, self.feed = batch.global_size, current.feed
+                    self._is_filler, before, num_steps = not batch.num_samples, traffic.seconds, loop.run.num_steps
+                    with loop.served.serving(current):
                         yield batch.data
+                    if loop.run.num_steps != num_steps:  # so all ranks are here
+                        loop.end_batch(current)
                     is_alone = is_alone is not False and traffic.seconds == before
         finally:
-            if hasattr(self.source, "ended") and (current.has_steps or (current.batch and current.batch.is_last)):
+            is_used = current.has_steps or (current.batch and current.batch.is_last)
+            if hasattr(self.source, "ended") and current.is_open and is_used:
                 self.source.ended = current.state
-            current.is_open, current.batch, current.state = False, None, None
+            loop.end_pass(current, is_exhausted=is_exhausted)
+
+    def _batches(self, current: LoaderPass) -> Generator[LoadedBatch]:
+        replica, start = self._loop.replica(), current.num_batches
+        if current.call.innermost.callee == "cycle" and isinstance(self.source, IndexedSource):
+            # `itertools.cycle` would repeat only the rest of a resumed pass, and without telling the run.
+            with closing(self.source.batches(current.key, replica, 0, None)) as batches:
+                yield from islice(cycle(batches), start % self.source.length, None)
+        else:
+            yield from self.source.batches(current.key, replica, start, current.state)

@@ -251,6 +251,7 @@ class Run(RunState):
         if self.settings.checkpoint.keep_best:
             self.step_end.watch_best(BestCheckpoint(self.settings.checkpoint, self.run_dir, self.world.comm))
         self._loop = ScriptLoop(self, self.reports, self.step_end)
+        self.at_end(self._loop.served.close)
         if self.privacy:
             from hpctrain.run.torch_private_loop import PrivateLoop
 
@@ -377,7 +378,8 @@ class Run(RunState):
         return global_sum(self.world, values, self._script_loop("sum").num_copies, is_filler=is_filler)
 
     def _is_filler(self, caller: str, values: Any, loader: RunLoader | None) -> bool:
-        return self._script_loop(caller).takes_filler(values, None if loader is None else loader.is_filler)
+        batch = self._script_loop(caller).batch_of(values, loader)
+        return batch is not None and not batch.num_samples
 
     def step(self, **values: Any) -> None:
         """End a step: log these numbers, and write a checkpoint if one is due. Call it last for each step.

@@ -2,13 +2,12 @@
 
 A checkpoint is written only where a run can go on: after a step, if a loader knows the place in the epoch, or between
 two epochs. One that is due after the last batch waits for the end of the epoch, so that a continued run does not begin
-with an empty pass.
+with an empty pass. `SavePlaces` knows the other reasons to wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from math import ceil, isfinite, nan
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from weakref import WeakKeyDictionary
@@ -22,8 +21,13 @@ from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.arrival import LoopArrival
-from hpctrain.run.loading.batch_source import BatchSource, Replica, of_all_replicas
-from hpctrain.run.position import LoaderPass, LoopPosition
+from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
+from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
+from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
+from hpctrain.run.following.served_batches import ServedBatches
+from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas
+from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
@@ -55,12 +59,15 @@ class LoopPrivacy(Protocol):
     def restore_generators(self) -> None: ...
 
 
+class _Loader(Protocol):
+    feed: Feed | None
+
+
 class ScriptLoop:
     """Implements `SavedLoop`. All ranks call each method, except `info` and `replica`.
 
     Attributes:
         is_over: whether the run has made its last step, because of its step limit or `run.stop()`.
-        is_filler_handled: whether the script has given the current filler no weight, or has asked whether it is one.
     """
 
     saves_generators = True
@@ -69,10 +76,14 @@ class ScriptLoop:
     def __init__(self, run: RunState, reports: RunReports, step_end: StepEnd) -> None:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
-        self.arrival = LoopArrival(run.tracked, self.position, self.note_once)
+        self.stack = ScriptStack()
+        self.passes = PassLog(self.position, self.stack)
+        self.served = ServedBatches(self.passes, self.synchronizers, run.warn)
+        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once)
+        self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
-        self.is_over = self.is_filler_handled = False
-        self._is_at_limit = self._has_stepped = self._has_warned = False
+        self.is_over = False
+        self._is_at_limit = self._has_stepped = False
         self._reports = reports
         self._step_end = step_end
         self._step_end.follow(self)
@@ -81,8 +92,6 @@ class ScriptLoop:
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
-        self._served: list[LoaderPass] = []  # those of the batches that the loop works on
-        self._is_used = False  # whether it has computed a mean or a step of them
         self._summed_epoch: tuple[int, int] = (0, 0)
         self._has_all_models = True
         self._streams: list[Any] = []  # the sources of those whose loaders were made before the first step
@@ -107,7 +116,8 @@ class ScriptLoop:
 
     def state_dict(self) -> dict[str, Any]:
         """Its part of a checkpoint."""
-        position, world = self.position.state_dict(), self.run.world
+        world = self.run.world
+        position = self.position.target or {**self.position.state_dict(), **self.passes.state_dict()}
         passes = [{**one, "state": of_all_replicas(world, one["state"])} for one in position["passes"]]
         return {
             "position": {**position, "passes": passes},
@@ -116,12 +126,16 @@ class ScriptLoop:
             "sums": (self._summed_epoch, self._step_end.epoch_sums),
             "final": self.run.world.comm.gather_objects(self.run.final)[0],
             "is_stopped": self.is_over and not self._is_at_limit,
+            "flaw": self._places.flaw,
             "has_all_models": self._has_all_models,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """At the start of the script."""
         self.position.load_state_dict(state["position"])
+        self.passes.load_state_dict(state["position"])
+        if flaw := state.get("flaw"):
+            self.note_once(f"the run may not go on exactly where it was, because {flaw}")
         self.arrival.load_state_dict(state.get("arrival"))
         self._summed_epoch, self._step_end.epoch_sums = state["sums"]
         self._stream_ends = state.get("streams", [])
@@ -178,12 +192,14 @@ class ScriptLoop:
         if position.is_inside:
             raise SettingsError("run.epochs() is used inside a loop over run.epochs(): use range() for the inner one")
         self._num_epochs, is_left = number, False
-        is_skipped = not position.enter_epochs()
+        is_skipped = not position.enter_epochs(self.stack.call().headers, self.stack.rounds())
+        self.passes.begin_section()
         try:
             self.arrival.enter_epochs()
             if not is_skipped:
                 while position.epoch < number and not self.is_over:
                     self._begin_work()
+                    self.arrival.begin_set_up()
                     yield position.epoch
                     self._end_epoch(is_last=position.epoch + 1 == number)
             is_left = True
@@ -191,35 +207,37 @@ class ScriptLoop:
             if not (is_left or self._is_at_limit):
                 self._step_end.mark_changed()
             position.leave_epochs()
-            self.arrival.leave_epochs(is_skipped=is_skipped)
+            self.passes.begin_section()
+            self.arrival.leave_epochs(is_skipped=is_skipped, is_complete=is_left)
 
     def _end_epoch(self, *, is_last: bool) -> None:
         if self._is_at_limit and self._step_end.is_saved:
-            self._keep_best(can_save=True)
+            self._keep_best("epoch")
             return  # the checkpoint is that of the last step, so that a higher limit goes on from there
         self._check_restored()
         self.position.next_epoch()
+        self.passes.end_epoch()
         self.arrival.begin_section()
         self._step_end.mark_changed()
         self._vote({}, 0)
-        self._keep_best(can_save=True)
-        if is_last or self.is_over or self._step_end.is_stopping:
+        self._keep_best("epoch")
+        if is_last or self.is_over:
+            self._places.allow("epoch", 0.0)
             self._step_end.save()
         else:
-            self._step_end.save_what_is_due()
-        if self._step_end.is_stopping and not (is_last or self.is_over):
-            self._exit_preempted()
+            self._save_or_stop("epoch")
 
     def steps(self, number: int) -> Iterator[int]:
         """See `Run.steps`."""
         self._total_steps = number
-        with self.arrival.in_steps(self.run.num_steps, number):
+        with self.arrival.in_steps(self.run.num_steps, number), self.position.in_steps(self.stack.call().headers):
             self._begin_work()
             for step in range(self.run.num_steps, number):
                 if self.is_over:
                     break
+                self.position.step = step
                 yield step
-                self._keep_best()
+                self._keep_best("batch")
 
     def _begin_work(self) -> None:
         self.run.timer.restart()
@@ -238,69 +256,34 @@ class ScriptLoop:
             self._notes.add(message)
             self.run.note(message)
 
-    def begin_pass(self, source: BatchSource) -> LoaderPass:
-        """A loader is iterated."""
-        current, was_open = self.position.begin_pass(source.description)
-        current.length = source.length
-        if was_open:
-            self.arrival.resume_pass()
-        if was_open or not (self._has_stepped or self.run.checkpoint or self.position.open_passes):
+    def begin_pass(self, source: BatchSource, name: str, call: ScriptCall) -> LoaderPass:
+        """The loader with this name is asked for the first batch after a `call` of `iter()`."""
+        current, saved = self.passes.begin(source.description, name, source.length, call)
+        if not self.stack.is_in_thread:
+            self.arrival.begin_pass(saved)
+        if not (self._has_stepped or self.passes.open_passes) and (saved.is_open if saved else not self.run.checkpoint):
             self._begin_work()
         return current
 
-    @contextmanager
-    def serving(self, current: LoaderPass) -> Iterator[None]:
-        """Context in which the loop has the newest batch of a pass."""
-        num_steps = self.run.num_steps
-        with self._serving(current):
-            yield
-        if self.run.num_steps != num_steps:  # so all ranks are here
-            self._keep_best()
+    def end_pass(self, current: LoaderPass, *, is_exhausted: bool) -> None:
+        """Any rank."""
+        if current.is_open:
+            self.passes.end(current, is_exhausted=is_exhausted)
+            self.served.tell_models()
+        if current.feed.drives:
+            self.arrival.begin_set_up()
 
-    @contextmanager
-    def _serving(self, current: LoaderPass) -> Iterator[None]:
-        assert current.batch
-        earlier = [] if self._is_used else [one for one in self._served if one.batch and one is not current]
-        self._served, self._is_used = [*earlier, current], False
-        if current.batch.num_samples:
-            if not earlier:
-                self._set_filler(is_filler=False)
-            yield
+    def end_batch(self, current: LoaderPass) -> None:
+        """The script asks for the next one, and has made a step since it got the last."""
+        if current.feed.is_in_thread:
             return
-        self.is_filler_handled = False
-        calls = self._set_filler(is_filler=True)
-        try:
-            yield
-        finally:
-            is_handled = self._set_filler(is_filler=False) != calls or self.is_filler_handled
-        if not is_handled and not self._has_warned:
-            self._has_warned = True
-            self.run.warn(
-                f"a batch of {current.batch.global_size} samples has none for this rank, which got a filler, and the "
-                "loop has counted it as a sample: use run.mean() or run.sum(), or ask for loader.is_filler"
-            )
+        self._keep_best("batch")
+        if self._places.is_waiting and self._may_save:
+            self._save_or_stop("batch")
 
-    def _set_filler(self, *, is_filler: bool) -> int:
-        """Returns a number that changes if `forward_backward` has left out a filler."""
-        return sum(synchronizer.note_filler(is_filler=is_filler) for synchronizer in self.synchronizers())
-
-    def takes_filler(self, values: Any, loader_is_filler: bool | None) -> bool:
-        """Whether these values of the current batch are those of a filler. Raises ModelError if that is not clear."""
-        self._is_used = self.is_filler_handled = True
-        if loader_is_filler is not None:
-            return loader_is_filler
-        passes = [one for one in self._served if one.batch] or self.position.open_passes[:1]
-        counts = {one.batch.num_samples for one in passes if one.batch}
-        if 0 not in counts or len(counts) == 1:
-            return 0 in counts
-        if getattr(values, "shape", ())[:1] in {(count,) for count in counts if count > 1}:
-            return False
-        if 1 not in counts and getattr(values, "shape", ())[:1] == (1,):
-            return True
-        raise ModelError(
-            "the loop has batches of several loaders, and only one of them has no samples for this rank: say which "
-            "one the values are of, run.mean(values, loader=loader)"
-        )
+    def batch_of(self, values: Any, loader: _Loader | None) -> LoadedBatch | None:
+        """See `ServedBatches.batch_of`. Any rank."""
+        return self.served.batch_of(values, None if loader is None else loader.feed)
 
     # Steps
 
@@ -313,16 +296,17 @@ class ScriptLoop:
         seconds = run.timer.end_step()
         seconds["compute"], seconds["other"] = seconds["compute"] + seconds["other"], 0.0
         self._check_restored()
-        self._is_used = True
-        passes = position.open_passes
-        _, samples, own = map(sum, zip([0, 0, 0], *(one.since_step for one in passes), strict=True))
+        self.arrival.end_step()
+        is_first_of_section = not self.passes.has_stepped
+        used = self.passes.end_step(run.num_steps + 1)
+        self._places.after_step(sum(seconds.values()), is_first_of_section=is_first_of_section)
+        samples = sum(part.num_samples for part in used.values())
+        own = sum(part.num_local_samples for part in used.values())
         if self.private:
             values, samples = self.private.step(values)
             own = 1
         if is_first := not self._has_stepped:
-            self._first_step(passes)
-        for one in passes:
-            one.has_steps, one.since_step = True, [0, 0, 0]
+            self._first_step(used)
         means = self._vote(values, own if samples else 1)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
@@ -337,22 +321,61 @@ class ScriptLoop:
         )
         self._is_at_limit = run.num_steps == run.settings.max_steps
         self.is_over = self.is_over or self._is_at_limit
-        self._keep_best()
-        must_save = position.can_continue and (self._is_at_limit or self._step_end.is_stopping)
-        may_save = position.can_continue and not position.is_at_last_batch  # else the end of the epoch saves
-        # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
-        self._step_end.finish_step(record, must_save=must_save, may_save=may_save, is_last=self.is_over)
-        if may_save and self._step_end.is_stopping and not self.is_over and run.num_steps != self._total_steps:
+        self._keep_best("step")
+        must_save = self._can_continue and (self._is_at_limit or self._step_end.is_stopping)
+        must_save = must_save and self._places.allow("step", 0.0 if self._is_at_limit else STOP_PATIENCE)
+        self._step_end.finish_step(record, must_save=must_save, may_save=False, is_last=self.is_over)
+        if not (must_save or self._step_end.is_stopping) and self._may_save:
+            self._save_or_stop("step")
+        elif must_save and self._may_save and not self.is_over and run.num_steps != self._total_steps:
+            self._exit_preempted()
+
+    @property
+    def _can_continue(self) -> bool:
+        """Whether a run could go on from here: inside an epoch, only a loader knows how far it has come."""
+        return not self.position.is_inside or any(one.batch for one in self.passes.active)
+
+    @property
+    def _may_save(self) -> bool:
+        """After the last batch of an epoch, its end saves."""
+        if not self.position.is_inside:
+            return True
+        return any(one.batch and not one.batch.is_last for one in self.passes.open_passes[:1])
+
+    def _save_or_stop(self, place: Place) -> None:
+        step_end = self._step_end
+        if not step_end.is_stopping:
+            step_end.save_what_is_due(may_save=False)  # ranks agree on what is due
+            if step_end.is_due() and self._places.allow(place, SAVE_PATIENCE):
+                # The script may go on for long after the last of its steps, which therefore gets a snapshot too.
+                step_end.save_what_is_due(is_last=self.is_over)
+        elif not self.is_over and self._places.allow(place, STOP_PATIENCE):
+            step_end.save()
             self._exit_preempted()
 
     def _check_restored(self) -> None:
-        if not self._has_stepped:
-            self.position.check_found()
-            self.run.tracked.end_restoring()
-            self.arrival.end()
+        """Raise SettingsError if training goes on, although the script has not come to the place of the checkpoint."""
+        if self._has_stepped:
+            return
+        advice = "Restore the script and its data, or start again in another directory"
+        if target := self.position.target:
+            place = "inside" if target["is_inside"] else "after"
+            raise SettingsError(
+                f"the checkpoint was written {place} a loop over run.epochs(), but the script makes a step before it, "
+                f"which the earlier run has made already: make all steps in such loops. {advice}"
+            )
+        if missing := self.passes.missing():
+            raise SettingsError(
+                f"the run cannot be continued with other data or batches: it was trained on {missing[0]}, and now on "
+                f"{missing[1]}. {advice}"
+            )
+        self.passes.end_resuming()
+        self.run.tracked.end_restoring()
+        self.arrival.end()
 
-    def _first_step(self, passes: list[LoaderPass]) -> None:
+    def _first_step(self, used: Mapping[LoaderPass, UsedBatches]) -> None:
         self._has_stepped = True
+        passes = self.passes.open_passes
         tracked = [synchronizer for model in self.run.tracked.models for synchronizer in model.synchronizers]
         trained = self.trained()
         if passes and trained and self._replica_of(trained) != self._replica:
@@ -365,7 +388,7 @@ class ScriptLoop:
             self.run.note("the run cannot be continued, because its model is not passed to run.track()")
             self.run.saver.only_as_told()
         if passes and passes[0].length:
-            self._steps_per_epoch = ceil(passes[0].length / max(passes[0].since_step[0], 1))
+            self._steps_per_epoch = ceil(passes[0].length / max(used[passes[0]].num_batches, 1))
         self._reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int) -> dict[str, float]:
@@ -407,10 +430,10 @@ class ScriptLoop:
     def _num_updates(self) -> int:
         return sum(synchronizer.num_steps for synchronizer in self.synchronizers())
 
-    def _keep_best(self, *, can_save: bool = False) -> None:
+    def _keep_best(self, place: Place) -> None:
         """Save if rank 0 has logged the best value so far. Raises ModelError if the weights have changed since."""
-        run, best, position = self.run, self.run.best, self.position
-        if best is None or not (can_save or (position.can_continue and not position.is_at_last_batch)):
+        run, best = self.run, self.run.best
+        if best is None or not (place == "epoch" or self._may_save):
             return
         (value, num_updates, has_stepped), self._logged = self._logged or (nan, 0, False), None
         is_stale = num_updates != self._num_updates()
@@ -422,6 +445,8 @@ class ScriptLoop:
                 "evaluate and log at the end of an epoch, or after optimizer.step() in a loop over run.loader() or "
                 "run.steps()"
             )
+        if best.is_better(float(own[0])) and not self._step_end.is_saved:
+            self._places.allow(place, 0.0)
         self._step_end.keep_if_best(float(own[0]))
 
     def snapshots(self) -> Snapshots:
@@ -443,9 +468,11 @@ class ScriptLoop:
     def finish(self) -> None:
         """The script has come to its end."""
         self.run.tracked.check_loaded()
+        self._places.flaw = ""
+        self.passes.has_stepped = False  # so no pass leads to this place
         if self._has_stepped or self.run.saver.is_from_snapshot:
             self._step_end.save()
-        self._keep_best(can_save=True)
+        self._keep_best("epoch")
         self._end("completed")
 
     def _end(self, status: str) -> None:
@@ -461,7 +488,7 @@ class ScriptLoop:
     def info(self) -> RunInfo:
         """What is known so far; totals that are not known are 0."""
         run, synchronizer = self.run, next(iter(self.synchronizers()), None)
-        described = {one.source for one in self.position.open_passes[:1]}
+        described = {one.source for one in self.passes.open_passes[:1]}
         found = [entry for entry in self.sources if entry[0].description in described] or self.sources
         source, dataset, batch_size = found[0] if found else (None, None, 0)
         per_epoch = self._steps_per_epoch or (source and source.length) or 1

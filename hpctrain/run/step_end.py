@@ -193,6 +193,11 @@ class StepEnd:
         self._saved_step = self._run.num_steps
         self._is_due_by_steps = False
 
+    def is_due(self) -> bool:
+        """Whether `save_what_is_due` would write something."""
+        saver = self._run.saver
+        return self._is_due_by_steps or saver.is_due or saver.is_snapshot_due(self._run.num_steps)
+
     def save_what_is_due(self, *, may_save: bool = True, is_last: bool = False) -> None:
         """Write periodic checkpoints and snapshots. They stay due until the loop `may_save`."""
         saver = self._run.saver

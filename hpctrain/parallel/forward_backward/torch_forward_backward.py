@@ -72,8 +72,9 @@ def forward_backward(
     if unfreezing := synchronizer_of(model, "forward_backward()").unfreezing:
         unfreezing.catch_up()
     synchronizer = synchronizer_of(model, "forward_backward()")
-    if synchronizer.has_filler:  # of a run's loader
-        synchronizer.num_fillers_left_out += 1
+    if synchronizer.is_filler:  # of a run's loader
+        synchronizer.note_filler(is_filler=synchronizer.is_filler(next(iter(tensors_in(inputs)), None)))
+    if synchronizer.has_filler:
         inputs, targets, weights = each_tensor((inputs, targets, weights), lambda x: x[:0] if x.dim() else x)
     return run_passes(synchronizer, model, loss_fn, inputs, targets, weights)
 

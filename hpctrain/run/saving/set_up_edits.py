@@ -63,16 +63,23 @@ class SetUpEdits:
         """Set-up begins."""
         self._before = self._values()
 
-    def record(self, place: str) -> None:
-        """Set-up that the run makes for the first time ends at this place."""
-        edits = self._take_edits()
-        if edits and len(self._recorded) < _MOST_PLACES:
+    def end(self) -> None:
+        self._before = {}
+
+    def record(self, place: str, *, goes_on: bool = False) -> None:
+        """Set-up that the run makes for the first time ends at this place. It `goes_on` if that is an evaluation."""
+        edits = self._edits()
+        if not goes_on:
+            self.end()
+        if edits and (place in self._recorded or len(self._recorded) < _MOST_PLACES):
             self._recorded[place] = edits
 
     def compare(self, place: str, *, is_before_loops: bool, ends_with_track: bool) -> None:
         """Set-up that the checkpoint has behind it ends at this place."""
         options = self._options()
-        for label, edit in self._take_edits().items():
+        edits = self._edits()
+        self.end()
+        for label, edit in edits.items():
             if edit[0] == edit[1] or not self._may_be_set(options[label], is_before_loops=is_before_loops):
                 continue
             earlier = self._recorded.get(place, {}).get(label)
@@ -112,9 +119,10 @@ class SetUpEdits:
                     f"{_shown(value)}"
                 )
 
-    def _take_edits(self) -> dict[str, tuple[Any, Any]]:
+    def _edits(self) -> dict[str, tuple[Any, Any]]:
         before = self._before
-        self._before = {}
+        if not before:
+            return {}
         return {label: (before[label], value) for label, value in self._values().items() if label in before}
 
     def _values(self) -> dict[str, Any]:

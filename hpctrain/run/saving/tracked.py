@@ -109,6 +109,10 @@ class TrackedState:
             if name not in self._models:
                 self._not_finite[name] = {*not_finite_parts(self._stateful(name).get())}
 
+    @property
+    def model_names(self) -> Collection[str]:
+        return self._models.keys()
+
     def load_again(self, left_out: Collection[str], *, may_differ: bool) -> None:
         """Undo what the script has done to its objects since they were loaded. Raises ModelError."""
         for name in sorted(self.objects, key=lambda name: name not in self._models):

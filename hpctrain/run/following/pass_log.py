@@ -1,0 +1,333 @@
+"""`PassLog`: the passes over loaders that a resumed script will come by again.
+
+There, one that was open goes on at its first unused batch. One that was finished yields nothing if it had steps, and is
+repeated if it had none, as an evaluation.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from hpctrain.run.following.batch_window import BatchWindow
+from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
+from hpctrain.run.following.saved_passes import PendingPasses, SavedPass
+from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
+from hpctrain.run.following.source_loops import SourceLoop
+from hpctrain.run.loading.batch_source import LoadedBatch
+from hpctrain.run.position import LoopPosition
+
+
+class PassLog:
+    """It never communicates, because a rank may evaluate alone.
+
+    Attributes:
+        active: the passes that are open, or whose last batches still wait for their steps.
+        stepped: those that were active in the last step.
+        step_loops: the loops around the steps whose earlier rounds a resumed script leaves out, other than epochs.
+        num_uses: the means, sums and the like that the script has computed.
+        has_stepped: whether this start has made a step in this epoch, or since the last loop over epochs.
+    """
+
+    def __init__(self, position: LoopPosition, stack: ScriptStack) -> None:
+        self._position = position
+        self._stack = stack
+        self.active: list[LoaderPass] = []
+        self.stepped: list[LoaderPass] = []
+        self.num_uses = self._num_steps = 0
+        self.has_stepped = self._has_resumed = False
+        self._passes: list[LoaderPass] = []
+        self._new: list[LoaderPass] = []  # since the last step
+        self._just_ended: list[LoaderPass] = []
+        self.step_loops: set[SourceLoop] = set()
+        self._loaders: dict[str, list[str]] = {}  # their names, by description
+        self._num_loaders: Counter[str] = Counter()
+        self._pending = PendingPasses()
+        self._taken: dict[SavedPass, LoaderPass] = {}  # the open ones, until the first step
+        self._ends_with_epoch: dict[int, bool] = {}  # what earlier epochs have shown, by `Feed.caller`
+
+    @property
+    def open_passes(self) -> list[LoaderPass]:
+        """Those that have yielded a batch in this start. The ones that drive a loop come first."""
+        return sorted((one for one in self.active if one.batch), key=lambda one: not one.feed.drives)
+
+    @property
+    def clock(self) -> int:
+        return self.num_uses + self._num_steps
+
+    @property
+    def num_finished(self) -> int:
+        """The loops over loaders that have made steps in this section, and have ended."""
+        section = self._position.section
+        return sum(one.feed.drives and not one.is_open and one.feed.section == section for one in self._passes)
+
+    def is_in_pass(self) -> bool:
+        """Whether the script is in a loop over a loader, or in one that makes steps."""
+        around = {*self._stack.call().around}
+        return bool(around & self.step_loops) or any(one.feed.headers & around for one in self.active)
+
+    # Checkpoints
+
+    def saved(self) -> list[SavedPass]:
+        self._forget_inner_passes()
+        entries = {}
+        for one in self._passes:
+            feed, is_active = one.feed, one in self.active
+            is_of_earlier_epoch = feed.epoch != self._position.phase_and_epoch and feed.section[1]
+            if is_active and is_of_earlier_epoch:
+                if not feed.ends_with_epoch:
+                    entries[one] = one.saved(feed.ahead.in_iterator)
+            elif is_active or one.steps_loop in (0, self._position.steps_loop):
+                entries[one] = one.saved(feed.num_left if is_active else 0)
+        if self.has_stepped and not self._position.steps_loop:
+            for one in self.open_passes:
+                if one in entries and one.feed.drives:
+                    entries[one].loads = "all"
+                    break
+                if one in entries:
+                    entries[one].loads = "generators"
+        return [*entries.values(), *(saved for saved in self._pending.passes if saved not in self._taken)]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"passes": [saved.state_dict() for saved in self.saved()], "ends_with_epoch": self._ends_with_epoch}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._pending = PendingPasses(state["passes"], (state["phase"], state["is_inside"]))
+        self._ends_with_epoch = dict(state.get("ends_with_epoch", {}))
+
+    def missing(self) -> tuple[str, str] | None:
+        """If training goes on without the data that it had: the descriptions of those, and of the present ones."""
+        for saved in () if self._taken or self._has_resumed else self._pending.passes:
+            is_begun_anew = any((one.source, one.loader) == (saved.source, saved.loader) for one in self.open_passes)
+            is_needed = saved.loads == "all" or not saved.sites or saved.source not in self._loaders or is_begun_anew
+            if saved.is_open and saved.num_batches and is_needed:
+                return saved.source, self._passes[-1].source if self._passes else "no loader of the run"
+        return None
+
+    def skip_steps(self) -> None:
+        """The script skips a loop over `run.steps`. Iterators that it has prepared may not be the saved ones."""
+        self._pending.passes += [saved for saved in self._taken if saved not in self._pending.passes]
+
+    # Loaders and their passes
+
+    def name_loader(self, source: str) -> str:
+        """A name for a new loader, which it gets again in a resumed script."""
+        names, position = self._loaders.setdefault(source, []), self._position
+        is_in_iterator = self._stack.call().innermost.is_in_iterator
+        if position.steps_loop or self.is_in_pass() or is_in_iterator or self._stack.rounds():
+            return ""
+        self._num_loaders[source] += 1
+        name = f"{'in' if position.is_inside else 'after'} {position.phase}: {self._num_loaders[source]}"
+        if name not in names:
+            names.append(name)
+        return name
+
+    def begin(
+        self, source: str, loader: str, length: int | None, call: ScriptCall
+    ) -> tuple[LoaderPass, SavedPass | None]:
+        """The pass of this `call` of `iter()`, at its first batch; and what the checkpoint has of it."""
+        first_read = self._stack.call()
+        has_queue = any(line.is_in_iterator and not line.passes_on for line in first_read.lines)
+        has_queue = has_queue or (first_read.innermost.is_in_method and not first_read.innermost.header_of)
+        feed = Feed(
+            self._position.section, first_read.checksum, BatchWindow(has_queue=has_queue), first_read.is_in_thread
+        )
+        current = LoaderPass(source, loader, 0, feed, call, self._stack.rounds(), length=length)
+        saved = None
+        if previous := self._predecessor(current):
+            current.feed = feed = previous.feed
+            self._just_ended.remove(previous)
+            self._deactivate(previous)
+        else:
+            saved = self._take_saved(current)
+        if saved:
+            self._resume(current, saved)
+        else:
+            current.key = feed.next_keys.pop(0) if feed.next_keys else self._position.next_key(source)
+        if call.innermost.site not in feed.sites:
+            feed.sites.append(call.innermost.site)
+        self._passes.append(current)
+        self._new.append(current)
+        if current.is_open:
+            self.active.append(current)
+        return current, saved
+
+    def _predecessor(self, current: LoaderPass) -> LoaderPass | None:
+        """The pass that has just ended, if an endless iterator goes on with the current one."""
+        line = current.call.innermost
+        is_endless = _is_retry() or any(one.is_in_iterator and one.around for one in current.call.lines)
+        for previous in reversed(self._just_ended):
+            is_by_hand = line.callee == "iter" and not previous.feed.headers
+            is_training = previous.has_steps or previous.feed.caller == current.feed.caller or not previous.feed.headers
+            if previous.is_over_same_loader(current) and is_training and (is_endless or is_by_hand):
+                return previous
+        return None
+
+    def _take_saved(self, current: LoaderPass) -> SavedPass | None:
+        others = {*self._loaders[current.source]} - {current.loader} if current.loader else set()
+        feed, call = current.feed, current.call
+        while saved := self._pending.take(current.source, others, feed.section, call, feed.caller, current.rounds):
+            is_renewal = _is_retry() or (call.innermost.callee == "iter" and self._position.step_loops & {*call.around})
+            is_empty = not saved.is_open or saved.num_batches == current.length
+            if not (is_renewal and saved.has_steps and is_empty):  # the script expects a batch of a renewed iterator
+                return saved
+        return None
+
+    def _resume(self, current: LoaderPass, saved: SavedPass) -> None:
+        current.key = saved.key
+        if not (saved.is_open or saved.has_steps):
+            return
+        current.num_batches, current.state = saved.num_batches, saved.state
+        current.has_steps, current.is_open, current.last_step = saved.has_steps, saved.is_open, saved.last_step
+        feed = current.feed
+        feed.sites = [site for site in saved.sites if site.exists()]
+        feed.next_keys = [*saved.next_keys]
+        feed.ends_with_epoch = saved.ends_with_epoch
+        feed.drives = saved.drives and not saved.is_open
+        if saved.is_open and not self._has_resumed:
+            if earlier := self._taken.get(saved):
+                self._passes = [one for one in self._passes if one.feed is not earlier.feed]
+                self.active = [one for one in self.active if one.feed is not earlier.feed]
+            self._taken[saved] = current
+
+    def add_batch(self, current: LoaderPass, batch: LoadedBatch) -> None:
+        feed, epoch = current.feed, self._position.phase_and_epoch
+        if feed.ahead.is_watching or not self.has_stepped:
+            call = self._stack.call()
+            feed.headers |= call.headers
+            if feed.ahead.is_watching:
+                feed.ahead.add_read(call, self.clock)
+        if feed.epoch not in (None, epoch):
+            feed.ends_with_epoch = self._ends_with_epoch[feed.caller] = False
+        feed.epoch = epoch
+        feed.window.add(batch, self.clock, self.num_uses)
+        current.advance(batch)
+
+    def end(self, current: LoaderPass, *, is_exhausted: bool) -> None:
+        """It has no more batches, or the script has let go of it."""
+        feed = current.feed
+        current.is_open, current.batch, current.state = False, None, None
+        if is_exhausted:
+            feed.window.add(None, self.clock, self.num_uses)
+            self._just_ended.append(current)
+            if feed.ahead.count or not feed.ahead.is_known or (feed.ahead.is_watching and feed.window.has_queue):
+                return
+        else:
+            feed.release()
+            if feed.epoch != self._position.phase_and_epoch and self._position.is_inside:
+                self._ends_with_epoch.setdefault(feed.caller, True)
+                self._passes = [one for one in self._passes if one is not current]
+            self._undo_look(current)
+        self._deactivate(current)
+
+    def _undo_look(self, current: LoaderPass) -> None:
+        """An edited script may look at one batch before it trains."""
+        for saved, taker in self._taken.items():
+            if taker is current and not current.feed.headers and saved not in self._pending.passes:
+                self._pending.passes.append(saved)
+
+    def _deactivate(self, current: LoaderPass) -> None:
+        self.active = [one for one in self.active if one is not current]
+
+    # Steps and epochs
+
+    def end_step(self, step: int) -> dict[LoaderPass, UsedBatches]:
+        """Returns the active passes with what the step has used of them."""
+        if self._new or not self.has_stepped or any(one.feed.ahead.is_watching for one in self.active):
+            self._find_step_loops()
+        used, self.stepped = {}, [*self.active]
+        for one in self.active:
+            feed = one.feed
+            if not (one.is_open or one.has_steps or feed.drives):
+                self._deactivate(one)  # an evaluation
+                continue
+            if feed.ahead.is_watching:
+                feed.ahead.add_step(self.step_loops)
+            if feed.num_read:
+                one.last_step = step
+            one.has_steps, one.steps_loop = True, self._position.steps_loop
+            used[one] = feed.end_step(is_open=one.is_open)
+            if not (one.is_open or feed.num_left) and feed.ahead.is_known:
+                self._deactivate(one)
+        self._forget_inner_passes()
+        for one in self._just_ended:
+            if all(one.feed is not other.feed for other in self.active):
+                one.feed.release()
+        self._just_ended = []
+        self._num_steps += 1
+        self.has_stepped = True
+        return used
+
+    def end_resuming(self) -> None:
+        """Only iterators that the script has not needed yet are still to come."""
+        self._pending.passes = [saved for saved in self._pending.passes if saved.is_open and saved not in self._taken]
+        for saved in self._pending.passes:
+            saved.loads = "nothing"
+        self._taken, self._has_resumed = {}, True
+
+    def _find_step_loops(self) -> None:
+        around = self._stack.call().around
+        self.step_loops = {*around[-1:], *self._position.step_loops} - self._position.epoch_loops
+        for one in self.active:
+            driven = one.feed.headers & {*around}
+            one.feed.drives = bool(driven)
+            self.step_loops |= driven
+
+    def _forget_inner_passes(self) -> None:
+        for current in self._new:
+            call = current.call
+            current.is_inner = bool(self.step_loops & {*call.around})
+            # In `for epoch in range(3): yield from loader`, finished passes take the place of finished rounds.
+            is_counted = any(loop.begins_again for line in call.lines if line.is_in_iterator for loop in line.around)
+            if current.has_steps and not is_counted and current in self._passes:
+                self._passes = [one for one in self._passes if not self._is_replaced(one, current)]
+        if self._new or self._just_ended:
+            self._passes = [one for one in self._passes if one in self.active or _is_met_again(one)]
+        self._new = []
+
+    def _is_replaced(self, earlier: LoaderPass, current: LoaderPass) -> bool:
+        if earlier is current or earlier in self.active or earlier.feed.section != current.feed.section:
+            return False
+        is_renewed = current.is_inner and earlier.has_steps and not earlier.feed.drives
+        return earlier.feed is current.feed or bool(is_renewed and earlier.is_over_same_loader(current))
+
+    def begin_section(self) -> None:
+        """An epoch begins, or the code after the last."""
+        self._forget_inner_passes()
+        self.active = [one for one in self.active if one.is_open]
+        self._passes = [one for one in self._passes if one.is_open or not one.feed.section[1]]
+        self._just_ended = []
+        self._num_loaders.clear()
+        self.step_loops = set()
+        self.has_stepped = False
+
+    def end_epoch(self) -> None:
+        """Iterators that are still open may go on in the next one, or be replaced."""
+        self.begin_section()
+        self._pending.passes = [saved for saved in self._pending.passes if not saved.ends_with_epoch]
+        may_replace = any(loop.may_create_iterators for loop in self._position.epoch_loops)
+        for one in self.active:
+            feed, line = one.feed, one.call.innermost
+            if not one.has_steps:
+                feed.ahead.stop_watching()
+            if not feed.section[1]:
+                feed.ends_with_epoch = False
+            elif feed.ends_with_epoch is not None or feed.caller in self._ends_with_epoch:
+                feed.ends_with_epoch = self._ends_with_epoch.get(feed.caller, feed.ends_with_epoch)
+            elif (
+                line.callee in ("iter", "cycle") and len(feed.sites) == 1 and not (one.is_inner or line.is_in_iterator)
+            ):
+                feed.ends_with_epoch = bool(self._position.epoch_loops & {*one.call.around})
+            elif not may_replace:
+                feed.ends_with_epoch = False
+
+
+def _is_retry() -> bool:
+    return isinstance(sys.exception(), StopIteration)
+
+
+def _is_met_again(finished: LoaderPass) -> bool:
+    """An inner one may be the first of `chain(first, second)`."""
+    return not finished.is_inner or (finished.has_steps and not finished.feed.drives)

@@ -1,0 +1,151 @@
+"""The passes of a script over its loaders, and the iterators that they make up."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from hpctrain.run.following.batch_window import BatchWindow
+from hpctrain.run.following.read_ahead import MOST_AHEAD, ReadAhead
+from hpctrain.run.following.saved_passes import SavedPass, Section
+from hpctrain.run.following.script_stack import ScriptCall, Site
+from hpctrain.run.following.source_loops import SourceLoop
+from hpctrain.run.loading.batch_source import LoadedBatch
+
+
+class UsedBatches(NamedTuple):
+    """Those of one feed in one step."""
+
+    num_batches: int
+    num_samples: int
+    num_local_samples: int
+
+
+@dataclass(eq=False)
+class Feed:
+    """One pass, or the series of passes that an endless iterator makes.
+
+    Attributes:
+        section, caller, sites, next_keys: see `SavedPass`.
+        headers: the loops that get their items from it.
+        drives: whether one of those makes steps.
+        epoch: in which it was last read, with the phase.
+        ends_with_epoch: whether each epoch has a new one; None until the next epoch shows that.
+        marks: for its last batches the pass, and what that was before: its number of batches, and its state.
+        num_read: since the last step.
+        num_left: the batches that it had read at the last step, and that no step has used.
+    """
+
+    section: Section
+    caller: int
+    window: BatchWindow
+    is_in_thread: bool
+    sites: list[Site] = field(default_factory=list)
+    next_keys: list[int] = field(default_factory=list)
+    headers: set[SourceLoop] = field(default_factory=set)
+    drives: bool = False
+    epoch: tuple[int, int] | None = None
+    ends_with_epoch: bool | None = None
+    ahead: ReadAhead = field(default_factory=ReadAhead)
+    marks: deque[tuple[LoaderPass, int, Any]] = field(default_factory=lambda: deque(maxlen=MOST_AHEAD))
+    num_read: int = 0
+    num_left: int = 0
+    _samples_read: tuple[int, int] = (0, 0)
+    _num_per_step: int = 1
+
+    def add(self, current: LoaderPass, batch: LoadedBatch) -> None:
+        self.marks.append((current, current.num_batches, current.state))
+        self.num_read += 1
+        self._samples_read = (self._samples_read[0] + batch.global_size, self._samples_read[1] + batch.num_samples)
+
+    def end_step(self, *, is_open: bool) -> UsedBatches:
+        """Returns what the step has used."""
+        used = (self.num_read, *self._samples_read)
+        if num_ahead := self.ahead.count:
+            if is_open:
+                num_used = self.num_read if self.num_left or self.ahead.in_iterator else self.num_read - num_ahead
+                self._num_per_step = num_used or self._num_per_step
+            else:
+                num_waiting = self.num_left + self.num_read
+                num_used = min(self._num_per_step, num_waiting)
+                num_ahead = num_waiting - num_used
+            batches = [*reversed(self.window.recent)][num_ahead : num_ahead + num_used]
+            used = (num_used, sum(one.global_size for one in batches), sum(one.num_samples for one in batches))
+        self.num_left, self.num_read, self._samples_read = num_ahead, 0, (0, 0)
+        while not self.ahead.is_watching and len(self.marks) > num_ahead:
+            self.marks.popleft()  # the state of a stream may be large
+        return UsedBatches(*used)
+
+    def release(self) -> None:
+        """Drop what is only needed while the script has its batches."""
+        self.marks.clear()
+        self.ahead.stop_watching()
+        self.window.close()
+
+
+@dataclass(eq=False)
+class LoaderPass:
+    """One iteration over a loader.
+
+    Attributes:
+        source, loader, key, num_batches, state, has_steps, is_open, rounds, last_step: see `SavedPass`.
+        call: that of `iter()`.
+        batch: the last one, in this start.
+        length: of the pass, if it is known.
+        is_inner: whether it began in a round of a loop that a resumed script leaves out; None until the next step.
+        steps_loop: the number of the loop over `run.steps` that made its last step, or 0.
+    """
+
+    source: str
+    loader: str
+    key: int
+    feed: Feed
+    call: ScriptCall
+    rounds: str
+    num_batches: int = 0
+    state: Any = None
+    has_steps: bool = False
+    is_open: bool = True
+    last_step: int = 0
+    batch: LoadedBatch | None = None
+    length: int | None = None
+    is_inner: bool | None = None
+    steps_loop: int = 0
+
+    def advance(self, batch: LoadedBatch) -> None:
+        """The script gets this batch."""
+        self.feed.add(self, batch)
+        self.batch, self.state = batch, batch.state
+        self.num_batches += 1
+
+    def is_over_same_loader(self, other: LoaderPass) -> bool:
+        return (self.source, self.loader) == (other.source, other.loader)
+
+    def saved(self, num_unused: int) -> SavedPass:
+        """As it was before its feed read the last `num_unused` batches, which may be an earlier pass."""
+        feed = self.feed
+        saved = SavedPass(
+            self.source,
+            self.key,
+            self.num_batches,
+            self.state,
+            self.has_steps,
+            self.is_open,
+            section=feed.section,
+            loader=self.loader,
+            sites=[*feed.sites],
+            caller=feed.caller,
+            rounds=self.rounds,
+            last_step=self.last_step,
+            drives=feed.drives,
+            ends_with_epoch=feed.ends_with_epoch,
+            next_keys=[*feed.next_keys],
+        )
+        if not num_unused:
+            return saved
+        marks = [*feed.marks][-num_unused:]
+        first, *later = dict.fromkeys(one for one, _, _ in marks)
+        _, num_batches, state = marks[0]
+        next_keys = [*(one.key for one in later), *feed.next_keys]
+        return replace(saved, key=first.key, num_batches=num_batches, state=state, is_open=True, next_keys=next_keys)

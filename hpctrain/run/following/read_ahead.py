@@ -1,0 +1,88 @@
+"""`ReadAhead`: finds how many batches a script has read that no step has used yet.
+
+A prefetcher fills its queue before the loop, or when it is first asked for a batch. From then on it reads as many as
+the loop uses. A resumed script fills the queue again, so the checkpoint has to go back by that many.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import groupby
+
+from hpctrain.run.following.script_stack import ScriptCall, ScriptLine
+from hpctrain.run.following.source_loops import SourceLoop
+
+MOST_AHEAD = 64
+_MOST_READS = 4096
+_STEPS_TO_WATCH = 4
+
+
+class ReadAhead:
+    """Watches the first reads of an iterator.
+
+    Attributes:
+        before_loop: the number of batches that the script read before its loop.
+        in_iterator: the number that an iterator between loader and loop holds back.
+        is_known: False if the next steps must show those numbers.
+        is_irregular: whether the script may as well have dropped these batches.
+    """
+
+    def __init__(self) -> None:
+        self.before_loop = self.in_iterator = 0
+        self.is_known = True
+        self.is_irregular = False
+        self._reads: list[tuple[ScriptCall, int]] = []
+        self._num_steps = 0
+
+    @property
+    def count(self) -> int:
+        return self.before_loop + self.in_iterator
+
+    @property
+    def is_watching(self) -> bool:
+        return self._num_steps < _STEPS_TO_WATCH
+
+    def add_read(self, call: ScriptCall, clock: int) -> None:
+        """The `clock` advances with each step, and each mean or sum over a batch."""
+        if len(self._reads) < _MOST_READS:
+            self._reads.append((call, clock))
+
+    def stop_watching(self) -> None:
+        self._num_steps = _STEPS_TO_WATCH
+        self._reads = []
+        self.is_known = True
+
+    def add_step(self, loops: Collection[SourceLoop]) -> None:
+        """A step was made in these loops."""
+        self._num_steps += 1
+        inside = [(call, clock) for call, clock in self._reads if {*call.around, *call.headers} & {*loops}]
+        if self._num_steps == 1 and loops:
+            self.before_loop = len(self._reads) - len(inside)
+        if inside:
+            self._compare_requests(inside, loops)
+        if not self.is_watching or (inside and self.is_known and not self.in_iterator):
+            self.stop_watching()
+
+    def _compare_requests(self, reads: list[tuple[ScriptCall, int]], loops: Collection[SourceLoop]) -> None:
+        first_call = reads[0][0]
+        consumer = _consumer(first_call, loops)
+        requests = groupby((_consumer(call, loops), clock) for call, clock in reads)
+        first, *later = (len([*group]) for (lines, _), group in requests if lines == consumer)
+        header = consumer[-1].header_of
+        has_queue = not all(line.passes_on for line in first_call.lines[len(consumer) :])
+        has_queue = has_queue or bool(header and header.calls("pairwise"))
+        if first == 1 or not (has_queue or header in loops):
+            return
+        self.is_known = bool(later)
+        surplus = max(first - later[0], 0) if later else 0
+        self.is_irregular = bool(surplus) and (not has_queue or max(later) > later[0])
+        self.in_iterator = 0 if self.is_irregular else surplus
+
+
+def _consumer(call: ScriptCall, loops: Collection[SourceLoop]) -> tuple[ScriptLine, ...]:
+    """The lines up to the one that asks an iterator for a batch."""
+    last = max(number for number, line in enumerate(call.lines) if {*line.around, line.header_of} & {*loops})
+    if call.lines[last].header_of not in loops:
+        while last + 1 < len(call.lines) and not call.lines[last + 1].is_in_iterator:
+            last += 1
+    return call.lines[: last + 1]

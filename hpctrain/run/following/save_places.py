@@ -1,0 +1,161 @@
+"""`SavePlaces`: lets a save wait for a place from which the script resumes exactly, and warns if there is none."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.read_ahead import MOST_AHEAD
+from hpctrain.run.following.script_stack import ScriptStack
+from hpctrain.run.following.source_loops import SourceLoop
+from hpctrain.run.position import LoopPosition
+from hpctrain.run.run_state import RunState
+
+STOP_PATIENCE = 10.0
+"""In seconds. Slurm kills a job 30 seconds after SIGTERM, and the save needs its time too."""
+
+SAVE_PATIENCE = 600.0
+
+Place = Literal["step", "batch", "epoch"]
+"""What has just ended."""
+
+
+class _Obstacle(NamedTuple):
+    reason: str
+    until: str = ""  # empty if waiting does not help
+    is_doubt: bool = False  # the next steps will probably show that all is well
+
+
+class SavePlaces:
+    """Rank 0 decides, because ranks may come by different lines.
+
+    Attributes:
+        flaw: why the script would not resume exactly from the place that was last allowed; else empty.
+        is_waiting: whether a save has been put off.
+    """
+
+    def __init__(
+        self, run: RunState, position: LoopPosition, passes: PassLog, stack: ScriptStack, note: Callable[[str], None]
+    ) -> None:
+        self._run = run
+        self._position = position
+        self._passes = passes
+        self._stack = stack
+        self._note = note
+        self.flaw = ""
+        self.is_waiting = False
+        self._deadline = self._step_seconds = 0.0
+        self._warned: set[str] = set()
+        self._repeated: tuple[int, SourceLoop] | None = None  # a loop outside of all epochs, and its phase
+
+    def after_step(self, seconds: float, *, is_first_of_section: bool) -> None:
+        self._step_seconds = 0.0 if is_first_of_section else seconds  # the first includes starting workers
+        if is_first_of_section and not (self._position.is_inside or self._position.steps_loop or self._repeated):
+            around = self._stack.call().around
+            if around and around[-1].begins_again and not self._driven() & {*around}:
+                self._repeated = (self._position.phase, around[-1])
+
+    def allow(self, place: Place, patience: float) -> bool:
+        """Whether to save here, if the save can wait for this many seconds in all. All ranks."""
+        self.is_waiting, self.flaw = self._run.session.world.ranks.once(lambda: self._decide(place, patience))
+        return not self.is_waiting
+
+    def _decide(self, place: Place, patience: float) -> tuple[bool, str]:
+        now = time.monotonic()
+        self._deadline = min(self._deadline, now + patience) if self.is_waiting else now + patience
+        if place == "batch" and patience and not self._is_between_rounds():
+            return True, ""
+        obstacles = [*self._of_loops(place), *self._of_iterators(place)]
+        passing = [obstacle for obstacle in obstacles if obstacle.until]
+        if passing and now + self._step_seconds < self._deadline:
+            if not passing[0].is_doubt:
+                self._note(
+                    f"saves wait for {passing[0].until}, but at most {SAVE_PATIENCE / 60:.0f} minutes, or "
+                    f"{STOP_PATIENCE:.0f} seconds after a stop request, because {passing[0].reason}"
+                )
+            return True, ""
+        if not obstacles:
+            return False, ""
+        obstacle = min(obstacles, key=lambda one: one.is_doubt)
+        if obstacle.reason not in self._warned and (patience or not obstacle.is_doubt):
+            self._warned.add(obstacle.reason)
+            self._run.warn(
+                f"the run cannot be resumed exactly from step {self._run.num_steps}, because {obstacle.reason}"
+            )
+        return False, obstacle.reason
+
+    @property
+    def _end_of_epoch(self) -> str:
+        return "the end of the epoch" if self._position.is_inside else ""
+
+    def _driven(self) -> set[SourceLoop]:
+        return {loop for one in self._passes.stepped for loop in one.feed.headers}
+
+    def _is_between_rounds(self) -> bool:
+        has_next_batch = any(one.feed.num_read for one in self._passes.active)
+        return not has_next_batch and bool(self._stack.call().headers & self._passes.step_loops)
+
+    def _of_loops(self, place: Place) -> Iterator[_Obstacle]:
+        position = self._position
+        if self._repeated and (self._repeated[0] < position.phase or position.steps_loop):
+            yield _Obstacle(_begins_again(self._repeated[1]))
+        if place == "epoch":
+            return
+        call = self._stack.call()
+        loops = [loop for line in call.lines for loop in (*line.around, line.header_of) if loop]
+        ours = (self._driven() & self._passes.step_loops) | position.step_loops
+        if place == "step":
+            loops = [*call.around]
+        elif headers := call.headers & ours:
+            loops = loops[: max(map(loops.index, headers)) + 1]
+        if driver := next((loop for loop in loops if loop in ours), None):
+            yield from self._of_driven_loop(
+                driver, [loop for loop in loops[loops.index(driver) :] if loop is not driver], place
+            )
+        elif loops and loops[-1] in position.epoch_loops:
+            yield _Obstacle("the epoch would begin again", self._end_of_epoch, is_doubt=True)
+        elif loops and not position.steps_loop and loops[-1].begins_again:
+            yield _Obstacle(_begins_again(loops[-1]), self._end_of_epoch)
+
+    def _of_driven_loop(self, loop: SourceLoop, inner: Sequence[SourceLoop], place: Place) -> Iterator[_Obstacle]:
+        if loop in self._position.step_loops:
+            if self._run.num_steps != self._position.step + 1:
+                yield _Obstacle(f"the loop over run.steps() at {loop} does not make one step in each round")
+            return
+        if loop.counts_its_items:
+            yield _Obstacle(
+                f"the loop at {loop} would count its batches from 0 again: use loader.index or run.num_steps",
+                self._end_of_epoch,
+            )
+        if inner or (place == "step" and loop.has_several_steps):
+            yield _Obstacle(f"the loop at {loop} may make several steps with a batch", "its next batch")
+
+    def _of_iterators(self, place: Place) -> Iterator[_Obstacle]:
+        position, active = self._position, self._passes.active
+        for one in active:
+            feed, ahead = one.feed, one.feed.ahead
+            until = self._end_of_epoch if place != "epoch" and feed.section[1] else ""
+            if feed.is_in_thread:
+                yield _Obstacle("a thread reads ahead from a loader: give the loader num_workers instead", until)
+            elif ahead.is_irregular or ahead.count > MOST_AHEAD:
+                yield _Obstacle(
+                    f"it is not clear which batches the loop holds back: read up to {MOST_AHEAD} ahead in an iterator "
+                    "that drops none",
+                    until,
+                )
+            elif not (ahead.is_known and one.is_open):
+                yield _Obstacle("the loop may hold batches that it has read ahead", "the next step", is_doubt=True)
+            elif ahead.in_iterator:
+                self._note(f"the loop is {ahead.count} behind its loader: a resumed run reads those batches again")
+            if place == "epoch" and feed.ends_with_epoch is None and feed.epoch == (position.phase, position.epoch - 1):
+                yield _Obstacle("the next epoch may replace an open iterator", "the next step", is_doubt=True)
+        unnamed = Counter((one.source, one.feed.caller) for one in active if not (one.loader or one.feed.drives))
+        if max(unnamed.values(), default=0) > 1:
+            yield _Obstacle("two loaders of equal size could be confused: create them before the loop")
+
+
+def _begins_again(loop: SourceLoop) -> str:
+    return f"the loop at {loop} would begin again: iterate over run.steps() or a run.loader() there"

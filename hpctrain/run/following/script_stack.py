@@ -1,0 +1,158 @@
+"""`ScriptStack`: the lines and loops of a script that have led to a call of its run."""
+
+from __future__ import annotations
+
+import inspect
+import linecache
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from types import CodeType, FrameType
+from typing import NamedTuple
+from zlib import crc32
+
+from hpctrain.run.following.source_loops import SourceLoop, loops_at
+
+_TRANSPARENT = frozenset({"hpctrain", "contextlib", "tqdm", "rich"})
+_EXPRESSIONS = frozenset({"<lambda>", "<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"})
+
+
+class Site(NamedTuple):
+    """Names a line in a checkpoint. It stays the same if other lines are edited, or the file is moved."""
+
+    module: str
+    function: str
+    checksum: int
+
+    def exists(self) -> bool:
+        lines = linecache.getlines(getattr(sys.modules.get(self.module), "__file__", None) or "")
+        has_function = self.function.startswith("<") or any(f"def {self.function}(" in line for line in lines)
+        return has_function and self.checksum in map(_checksum, lines)
+
+
+@dataclass(frozen=True)
+class ScriptLine:
+    """Where a function of the script stands.
+
+    Attributes:
+        around: the loops that have it in their body, outermost first.
+        header_of: the loop that has it in its header.
+        callee: the name of the function that it is calling, if any.
+        is_in_iterator: whether the function is a generator or `__next__`.
+        passes_on: whether it yields each item as it gets it.
+    """
+
+    site: Site
+    around: tuple[SourceLoop, ...] = ()
+    header_of: SourceLoop | None = None
+    callee: str = ""
+    is_in_iterator: bool = False
+    is_in_method: bool = False
+    passes_on: bool = False
+
+
+@dataclass(frozen=True)
+class ScriptCall:
+    """Its `lines` go from the `with` block of the run to the innermost function."""
+
+    lines: tuple[ScriptLine, ...]
+    is_in_thread: bool
+
+    @property
+    def innermost(self) -> ScriptLine:
+        return self.lines[-1] if self.lines else ScriptLine(Site("", "", 0))
+
+    @property
+    def around(self) -> tuple[SourceLoop, ...]:
+        return tuple(loop for line in self.lines for loop in line.around)
+
+    @property
+    def headers(self) -> set[SourceLoop]:
+        """The loops that are fetching their next item."""
+        return {line.header_of for line in self.lines if line.header_of}
+
+    @property
+    def checksum(self) -> int:
+        return crc32(ascii([line.site for line in self.lines]).encode())
+
+
+class ScriptStack:
+    """Create it when the run begins. Loops around the run, such as that of a sweep, do not count."""
+
+    def __init__(self) -> None:
+        self._first_lines = {(id(frame), frame.f_code): frame.f_lineno for frame in _frames()}
+        self._thread = threading.get_ident()
+        self._lines: dict[tuple[CodeType, int], ScriptLine] = {}
+
+    @property
+    def is_in_thread(self) -> bool:
+        return threading.get_ident() != self._thread
+
+    def call(self) -> ScriptCall:
+        return ScriptCall(tuple(line for _, line in self._walk())[::-1], self.is_in_thread)
+
+    def rounds(self) -> str:
+        """The counters of the loops whose finished rounds the script may itself leave out, such as "fold=2"."""
+        counters = []
+        for frame, line in self._walk():
+            for loop in line.around:
+                if loop.counter and loop.may_leave_out_rounds:
+                    name, key = loop.counter
+                    value = _variable(frame, name)
+                    if isinstance(value, dict):
+                        value = value.get(key)
+                    if isinstance(value, int):
+                        counters.append(f"{name}={value}")
+        return " ".join(counters)
+
+    def _walk(self) -> Iterator[tuple[FrameType, ScriptLine]]:
+        for frame in _frames():
+            first_line = self._first_lines.get((id(frame), frame.f_code), 0)
+            if frame.f_lineno == first_line:
+                return
+            place = (frame.f_code, frame.f_lasti)
+            if place not in self._lines:
+                self._lines[place] = _describe(frame, first_line)
+            yield frame, self._lines[place]
+
+
+def _frames() -> Iterator[FrameType]:
+    frame = sys._getframe(1).f_back
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in _TRANSPARENT:
+            yield frame
+        frame = frame.f_back
+
+
+def _describe(frame: FrameType, first_line: int) -> ScriptLine:
+    code, number = frame.f_code, frame.f_lineno or 0
+    text = linecache.getline(code.co_filename, number)
+    loops = [] if code.co_name in _EXPRESSIONS else loops_at(code.co_filename, number)
+    header_of = next((loop for loop in loops if loop.has_in_header(number)), None)
+    _, _, column, _ = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
+    callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column or 0 :])
+    return ScriptLine(
+        site=Site(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
+        around=tuple(loop for loop in loops if loop.has_in_body(number) and not loop.has_in_body(first_line)),
+        header_of=header_of,
+        callee=callee[1].decode() if callee else "",
+        is_in_iterator=bool(code.co_flags & inspect.CO_GENERATOR) or code.co_name == "__next__",
+        is_in_method=code.co_varnames[:1] == ("self",),
+        passes_on="yield from" in text or code.co_name == "<genexpr>" or bool(header_of and header_of.only_yields),
+    )
+
+
+def _variable(frame: FrameType, name: str) -> object:
+    variables, code = frame.f_locals, frame.f_code
+    value = variables.get(name, frame.f_globals.get(name))
+    is_copy = isinstance(variables, dict) and code.co_flags & inspect.CO_OPTIMIZED
+    if is_copy and not {"locals", "vars"} & {*code.co_names}:
+        variables.clear()  # until Python 3.12 the frame keeps this copy, and with it models that the script deletes
+    return value
+
+
+def _checksum(line: str) -> int:
+    return crc32(line.strip().encode())

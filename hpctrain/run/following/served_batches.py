@@ -1,0 +1,97 @@
+"""`ServedBatches`: finds the batch that a script computes with, so that a filler gets no weight."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from hpctrain.errors import ModelError
+from hpctrain.parallel.registry import distributed_models
+from hpctrain.parallel.synchronizer import Synchronizer
+from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.passes import Feed, LoaderPass
+from hpctrain.run.loading.batch_source import LoadedBatch
+
+
+class ServedBatches:
+    """It never communicates.
+
+    Attributes:
+        is_filler_handled: whether the script has given the current filler no weight, or has asked whether it is one.
+    """
+
+    def __init__(
+        self, passes: PassLog, synchronizers: Callable[[], list[Synchronizer]], warn: Callable[[str], None]
+    ) -> None:
+        self._passes = passes
+        self._synchronizers = synchronizers
+        self._warn = warn
+        self.is_filler_handled = self._has_warned = False
+        self._feeds: list[Feed] = []  # those that were read since the use before the last
+        self._clock = -1
+
+    @contextmanager
+    def serving(self, current: LoaderPass) -> Iterator[None]:
+        """Context in which the script has the newest batch of a pass."""
+        batch, feed = current.batch, current.feed
+        assert batch
+        earlier = self._feeds if self._clock == self._passes.clock else []
+        self._feeds = [*(other for other in earlier if other is not feed and self._of_feed(other, None)), feed]
+        self._clock = self._passes.clock
+        self.tell_models()
+        if batch.num_samples:
+            yield
+            return
+        self.is_filler_handled = False
+        yield
+        if not (self.is_filler_handled or self._has_warned or feed.window.is_wide):
+            self._has_warned = True
+            self._warn(
+                f"a batch of {batch.global_size} samples has none for this rank, which got a filler, and the "
+                "loop has counted it as a sample: use run.mean() or run.sum(), or ask for loader.is_filler"
+            )
+
+    def tell_models(self) -> None:
+        """Their layers must know of a filler before the forward pass."""
+        newest = [batch for feed in self._feeds for batch in self._of_feed(feed, None)[-1:]]
+        is_filler = any(not batch.num_samples for batch in newest)
+        for synchronizer in self._synchronizers():
+            synchronizer.note_filler(is_filler=is_filler)
+            synchronizer.is_filler = self._is_filler
+
+    def close(self) -> None:
+        """Models outlive the run."""
+        for _, synchronizer in distributed_models():
+            synchronizer.note_filler(is_filler=False)
+            synchronizer.is_filler = None
+        self._synchronizers = list
+
+    def _is_filler(self, inputs: Any) -> bool:
+        batch = self.batch_of(inputs, None)
+        return batch is not None and not batch.num_samples
+
+    def batch_of(self, values: Any, feed: Feed | None) -> LoadedBatch | None:
+        """The batch that these values are of, if any. Raises ModelError if it is not clear whether that is a filler."""
+        num_rows = next(iter(getattr(values, "shape", ())), None)
+        by_feed = [batches for one in ([feed] if feed else self._feeds) if (batches := self._of_feed(one, num_rows))]
+        if not (by_feed or feed):
+            by_feed = [self._of_feed(one.feed, num_rows) for one in self._passes.open_passes[:1]]
+        self._passes.num_uses += 1
+        self.is_filler_handled = True
+        batches = [batch for some in by_feed for batch in some]
+        batches = [batch for batch in batches if max(batch.num_samples, 1) == num_rows] or batches
+        if len({not batch.num_samples for batch in batches}) < 2:
+            return batches[-1] if batches else None
+        if len(by_feed) > 1:
+            raise ModelError(
+                "the loop has batches of several loaders, and only one of them has no samples for this rank: say which "
+                "one the values are of, run.mean(values, loader=loader)"
+            )
+        raise ModelError(
+            f"the loop has read {len(batches)} batches ahead, of which only some have samples for this rank, and it is "
+            "not clear which it computes: use each batch before the next is read, or give the loader drop_last=True"
+        )
+
+    def _of_feed(self, feed: Feed, num_rows: int | None) -> list[LoadedBatch]:
+        return feed.window.candidates(num_rows, self._passes.num_uses)

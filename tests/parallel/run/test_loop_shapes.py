@@ -1,0 +1,356 @@
+"""Scripts are composed of loops as people write them, stopped at every step, and compared with plain torch."""
+
+import random
+import signal
+import sys
+from collections import deque
+from contextlib import suppress
+from importlib.util import module_from_spec, spec_from_file_location
+from itertools import chain, cycle, islice
+from textwrap import indent
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import hpctrain
+from hpctrain.errors import ModelError
+from hpctrain.run.following import save_places
+
+QUIET = ("run.curves=false", "run.progress=none", "run.count_flops=false")
+
+pytestmark = pytest.mark.most_ranks(2)
+
+
+def forever(loader):
+    while True:
+        yield from loader
+
+
+def prefetch(batches, depth):
+    queue = deque()
+    for batch in batches:
+        queue.append(batch)
+        if len(queue) > depth:
+            yield queue.popleft()
+    yield from queue
+
+
+class Renewing:
+    def __init__(self, loader):
+        self.loader, self.batches = loader, iter(loader)
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        try:
+            return next(self.batches)
+        except StopIteration:
+            self.batches = iter(self.loader)
+            return next(self.batches)
+
+
+class Preloading:
+    def __init__(self, batches):
+        self.batches = iter(batches)
+        self.following = next(self.batches, None)
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if self.following is None:
+            raise StopIteration
+        batch, self.following = self.following, next(self.batches, None)
+        return batch
+
+
+ONE_PASS = ["{}", "prefetch({}, 1)", "prefetch({}, 2)", "Preloading({})"]
+ENDLESS = ["forever({})", "Renewing({})", "cycle({})", "prefetch(forever({}), 2)", "Preloading(forever({}))"]
+SET_UPS = ["pass", "next(iter(a))", "s.evaluate(a)", "s.lower_rate()"]
+
+# `a` and `b` are loaders of 4 batches. Each loop makes 8 steps, and ends at the step `end`.
+LOOPS = {
+    "epochs": """
+for epoch in run.epochs(2):
+    s.lower_rate()
+    for batch in {pass_a}:
+        s.train(batch)
+    s.evaluate(b)
+""",
+    "own epochs": """
+for epoch in range(2):
+    for batch in {pass_a}:
+        s.train(batch)
+    s.lower_rate()
+""",
+    "tracked epochs": """
+for epoch in range(s.state.setdefault(end, 0), 2):
+    for batch in a:
+        s.train(batch)
+    s.state[end] = epoch + 1
+""",
+    "two passes": """
+other = {endless_b}
+for epoch in run.epochs(1):
+    for batch in a:
+        s.train(batch, next(other))
+    for batch in a:
+        s.train(batch)
+""",
+    "chain": """
+for epoch in run.epochs(1):
+    for batch in chain(a, b):
+        s.train(batch)
+""",
+    "zip": """
+for epoch in run.epochs(2):
+    for first, second in zip(a, {endless_b}):
+        s.train(first, second)
+""",
+    "iterator of each epoch": """
+for epoch in run.epochs(4):
+    batches = {endless_a}
+    for _ in range(2):
+        s.train(next(batches))
+""",
+    "fixed steps": """
+batches = {endless_a}
+for epoch in run.epochs(4):
+    for _ in range(2):
+        s.train(next(batches))
+""",
+    "islice": """
+for epoch in run.epochs(4):
+    for batch in islice(a, 2):
+        s.train(batch)
+""",
+    "enumerate": """
+for epoch in run.epochs(2):
+    for number, batch in enumerate(a):
+        s.train(batch * number)
+""",
+    "steps with a batch": """
+for epoch in run.epochs(1):
+    for batch in a:
+        for factor in (1, 2):
+            s.train(batch * factor)
+""",
+    "groups": """
+for epoch in run.epochs(4):
+    group = []
+    for batch in a:
+        group.append(batch)
+        if len(group) == 2:
+            s.train(*group)
+            group = []
+""",
+    "turns": """
+sources = [{endless_a}, {endless_b}]
+for step in run.steps(end):
+    s.train(next(sources[step % 2]))
+""",
+    "evaluations": """
+batches = {endless_a}
+for step in run.steps(end):
+    if step % 3 == 2:
+        s.state["score"] += s.evaluate(a)
+    s.train(next(batches))
+""",
+    "renewed": """
+batches = iter(a)
+for step in run.steps(end):
+    batch = next(batches, None)
+    if batch is None:
+        batches = iter(a)
+        batch = next(batches)
+    s.train(batch)
+""",
+    "read at the end": """
+batches = forever(a)
+batch = next(batches)
+for step in run.steps(end):
+    s.update(batch)
+    batch = next(batches)
+    s.step()
+""",
+    "zip with steps": """
+for step, batch in zip(run.steps(end), {endless_a}):
+    s.train(batch)
+""",
+    "while": """
+batches = {endless_a}
+while run.num_steps < end:
+    s.train(next(batches))
+""",
+}
+
+
+class Plain:
+    epochs, loader, mean, num_steps = range, DataLoader, staticmethod(torch.mean), 0
+
+    def steps(self, number):
+        return range(self.num_steps, number)
+
+    def track(self, **_):
+        pass
+
+    def step(self):
+        self.num_steps += 1
+
+
+class Script:
+    def __init__(self, run, stops=(), shuffle=False, size=13):
+        self.run, self.stops, self.shuffle, self.size = run, stops, shuffle, size
+        self.state = {"score": 0.0}
+        run.track(state=self.state)
+        self.new_model()
+
+    def new_model(self):
+        torch.manual_seed(0)
+        self.model = torch.nn.Linear(3, 2).double()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05, momentum=0.5)
+        if not isinstance(self.run, Plain):
+            hpctrain.distribute(self.model, self.optimizer, group=self.run.world)
+        self.run.track(model=self.model, optimizer=self.optimizer)
+
+    def loaders(self):
+        """With 13 samples, the last batch has none for a second rank."""
+        points = torch.arange(6 * self.size, dtype=torch.float64).reshape(2, -1, 3).square().sin()
+        return [self.run.loader(part, 4, self.shuffle) for part in points]
+
+    def lower_rate(self):
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+
+    def evaluate(self, loader):
+        return sum(self.run.mean(self.model(batch)).item() for batch in loader)
+
+    def update(self, *batches):
+        self.optimizer.zero_grad()
+        sum(self.run.mean((self.model(batch) - 1) ** 2) for batch in batches).backward()
+        self.optimizer.step()
+
+    def step(self):
+        if self.run.num_steps + 1 in self.stops:
+            signal.raise_signal(signal.SIGUSR1)
+        self.run.step()
+
+    def train(self, *batches):
+        self.update(*batches)
+        self.step()
+
+    def result(self):
+        return self.run.num_steps, self.state["score"], self.model.weight.detach()
+
+
+def compose(draw, names):
+    parts = ["a, b = s.loaders()", "end = 0"]
+    for name in names:
+        wrapped = {
+            f"{kind}_{loader}": draw.choice(wrappers).format(loader)
+            for kind, wrappers in (("pass", ONE_PASS), ("endless", ENDLESS))
+            for loader in "ab"
+        }
+        set_up = draw.choice(SET_UPS[:3] if name == "while" else SET_UPS)
+        new = draw.choice(["pass", "s.new_model()", "a, b = s.loaders()"])
+        parts += [new, set_up, "end += 8", LOOPS[name].format(**wrapped)]
+    return "\n".join(parts)
+
+
+@pytest.fixture
+def as_function(tmp_path, monkeypatch):
+    """The run reads the source of a script, so that has to be a file."""
+
+    def load(body):
+        path = tmp_path / "composed.py"
+        path.write_text(f"def main(run, s):\n{indent(body, '    ')}\n    return s.result()\n")
+        spec = spec_from_file_location("composed", path)
+        module = module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, "composed", module)
+        helpers = (forever, prefetch, Renewing, Preloading, chain, cycle, islice)
+        vars(module).update({helper.__name__: helper for helper in helpers})
+        spec.loader.exec_module(module)
+        return module.main
+
+    return load
+
+
+def until_complete(folder, main, **options):
+    for starts in range(1, 40):
+        with suppress(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+            return main(run, Script(run, **options)), starts
+    raise AssertionError("the script makes no progress")
+
+
+def assert_resumes(folder, main, body, stops=range(99), **options):
+    if options.get("shuffle"):
+        expected, _ = until_complete(folder / "whole", main, **options)
+    else:
+        plain = Plain()
+        expected = main(plain, Script(plain, **options))
+    result, starts = until_complete(folder / "stopped", main, stops=stops, **options)
+    assert starts > 1, body
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-12, msg=lambda text: f"{text}\n{options}\n{body}")
+
+
+@pytest.mark.quick_cases(4)
+@pytest.mark.parametrize("name", LOOPS)
+def test_each_loop_resumes_exactly(folder, as_function, name, capfd):
+    body = compose(random.Random(name), [name])
+    assert_resumes(folder, as_function(body), body)
+    assert "cannot be resumed exactly" not in capfd.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(150))
+def test_composed_scripts_resume_exactly(folder, as_function, seed):
+    draw = random.Random(seed)
+    body = compose(draw, draw.choices([*LOOPS], k=draw.choice([1, 2])))
+    stops = draw.choice([range(99), range(2, 99, 3), range(3, 99, 4)])
+    assert_resumes(folder, as_function(body), body, stops, shuffle=draw.random() < 0.5)
+
+
+@pytest.mark.slow
+def test_a_script_may_leave_out_the_folds_that_it_has_finished(folder, as_function):
+    body = """
+for fold in range(s.state.setdefault("fold", 0), 3):
+    a, _ = s.loaders()
+    for epoch in run.epochs(1):
+        for batch in a:
+            s.train(batch * fold)
+    s.state["fold"] += 1
+"""
+    assert_resumes(folder, as_function(body), body)
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    ("loop", "message"),
+    [
+        ("for _ in range(4):\n    s.train(next(batches))", "composed.py:4 would begin again"),
+        ("for batch in islice(batches, 4):\n    s.train(batch)", "composed.py:4 would count its batches from 0"),
+        ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
+        ("for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))", "composed.py:5 would begin again"),
+    ],
+)
+def test_what_cannot_resume_says_so_at_its_first_save(group, folder, as_function, capfd, monkeypatch, loop, message):
+    monkeypatch.setattr("hpctrain.run.script_loop.STOP_PATIENCE", save_places.STOP_PATIENCE * 1e-12)
+    main = as_function(f"a, _ = s.loaders()\nbatches = forever(a)\n{loop}")
+    with pytest.raises(SystemExit), hpctrain.Run("test", *QUIET, dir=folder) as run:
+        main(run, Script(run, stops=[2]))
+    assert run.num_steps == 2
+    warning = f"cannot be resumed exactly from step 2, because the loop at {message}"
+    assert (warning in capfd.readouterr().err) == (group.rank == 0)
+
+
+def test_batches_that_cannot_be_told_from_a_filler_are_refused(group, folder):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        batches = iter(run.loader(torch.arange(group.size + 1.0), group.size, False))
+        first = next(batches)
+        group.barrier()
+        next(batches)
+        if group.rank:
+            with pytest.raises(ModelError, match="has read 2 batches ahead"):
+                run.mean(first)
+        assert first.tolist() == [group.rank]
