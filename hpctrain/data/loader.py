@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Protocol, Self, cast
+from typing import Any, Protocol, Self, cast
 
 import numpy as np
 
@@ -47,12 +47,13 @@ class Samples(Protocol):
 
 @dataclass(frozen=True)
 class BatchPlace:
-    """A batch before it is read; see `Batch`."""
+    """A batch before it is read; see `Batch`. If a sampler chose it, `indices` has the sample for each id."""
 
     ids: Indices
     global_size: int
     epoch: int
     index: int
+    indices: Mapping[int, Any] | None = None
 
 
 class Loader:

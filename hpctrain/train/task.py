@@ -40,6 +40,10 @@ class Task:
         """The torch Datasets for training and for validation, the same on all ranks; the second may be None."""
         raise self._missing("datasets(self)", "(training, validation)")
 
+    def loader_options(self, dataset: Any) -> Mapping[str, Any]:
+        """A dict with the "sampler" or "batch_sampler", and the "cost", of the training data: see docs/samplers.md."""
+        return {}
+
     def inputs(self, batch: Any) -> Any:
         """What the model is called with: a tensor, a tuple of arguments, or a dict by their names.
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from hpctrain.data.order import SampleOrder, batch_of, epoch_order, ids_at, num_batches
 from hpctrain.data.rows import RowRange
+from hpctrain.errors import DataError
+from hpctrain.run.loading.sample_costs import SampleCosts
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
@@ -37,7 +39,9 @@ class LoadedBatch:
         global_size: of the global batch.
         is_last: whether it is known to be the last one of the pass.
         state: what `BatchSource.batches` needs to continue after it, besides the position; see `state_tree`.
+            It may be a function that returns this, which `of_all_replicas` calls.
         places: of its samples in the global batch; None if the replicas take samples in turn.
+        checksum: of the indices that a sampler has given in this pass, which all ranks must agree on; else 0.
     """
 
     data: Any
@@ -46,6 +50,7 @@ class LoadedBatch:
     is_last: bool
     state: Any = None
     places: Sequence[int] | None = None
+    checksum: int = 0
 
 
 class BatchSource(Protocol):
@@ -65,10 +70,22 @@ class BatchSource(Protocol):
 
 def of_all_replicas(world: Group, state: Any) -> Any:
     """The state of a batch for a checkpoint: that of a divided stream has the places of all replicas. All ranks."""
-    if state is None or state["readers"][0] == 1:
+    if callable(state):
+        return state()
+    if state is None or "readers" not in state or state["readers"][0] == 1:
         return state
     places = {number: own for some in world.comm.gather_objects(state["places"]) for number, own in some.items()}
     return {**state, "places": places}
+
+
+def other_batches_error(sampler: str) -> DataError:
+    """Return the error that all ranks raise if their samplers disagree."""
+    error = DataError(
+        f"{sampler} gives the ranks different batches, but each must draw the batches of one process, of which it "
+        "keeps its part: give it the same indices, weights and seed on all ranks, and do not divide by rank in it"
+    )
+    error.is_everywhere = True
+    return error
 
 
 @dataclass(frozen=True)
@@ -82,6 +99,7 @@ class IndexedSource:
     shuffle: bool
     drop_last: bool
     order: SampleOrder = "auto"
+    costs: SampleCosts | None = None
 
     @property
     def description(self) -> str:
@@ -101,12 +119,16 @@ class IndexedSource:
         length, numbers = self.num_samples, range(start, self.length)
         order = epoch_order(length, self.seed, epoch, self.order) if self.shuffle else RowRange(0, length)
 
-        def part(number: int) -> tuple[SampleRequest, int, int]:
+        def part(number: int) -> tuple[SampleRequest, int, int, list[int] | None]:
             batch = batch_of(length, self.batch_size, number)
+            if self.costs:
+                ids = ids_at(order, batch)
+                places = self.costs.places(ids.tolist(), replica.number, replica.count)
+                return SampleRequest([ids[places or [0]]], epoch), len(places), len(batch), places
             own = replica.part(batch)
-            return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch)
+            return SampleRequest([ids_at(order, own or batch[:1])], epoch), len(own), len(batch), None
 
         ahead, current = tee(map(part, numbers))  # workers read ahead
-        results = self.reader.read((request for request, _, _ in ahead), (epoch, start, replica.number))
-        for number, (_, num_own, global_size), (data,) in zip(numbers, current, results, strict=True):
-            yield LoadedBatch(data, num_own, global_size, number == numbers[-1])
+        results = self.reader.read((request for request, *_ in ahead), (epoch, start, replica.number))
+        for number, (_, num_own, global_size, places), (data,) in zip(numbers, current, results, strict=True):
+            yield LoadedBatch(data, num_own, global_size, number == numbers[-1], places=places)

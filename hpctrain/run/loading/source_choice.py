@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import DataError, SettingsError
 from hpctrain.run.loading.batch_source import BatchSource, IndexedSource
+from hpctrain.run.loading.sample_costs import SampleCosts
 
 if TYPE_CHECKING:
     from hpctrain.collectives.group import Group
+    from hpctrain.run.loading.torch_sampler_passes import SamplerPasses
 
 
 def batch_source(
     dataset: Any,
-    batch_size: int,
+    batch_size: Any,
     *,
     seed: int,
     world: Group,
@@ -24,13 +26,26 @@ def batch_source(
     divided: bool,
     drop_last: bool,
     collate: Callable[[list[Any]], Any] | None,
+    sampler: Any = None,
+    batch_sampler: Any = None,
+    cost: Any = None,
+    is_private: bool = False,
     **options: Any,
 ) -> BatchSource:
-    """See `Run.loader`. Raises SettingsError and DataError."""
+    """See `Run.loader`. All ranks. Raises SettingsError and DataError."""
     from hpctrain.run.loading.torch_reader import SampleReader
-    from hpctrain.run.loading.torch_stream_source import StreamSource, is_stream
+    from hpctrain.run.loading.torch_same_data import check_same_data
+    from hpctrain.run.loading.torch_sampler_source import SamplerSource
+    from hpctrain.run.loading.torch_stream_source import StreamSource, is_stream, stated_length
 
-    if isinstance(batch_size, bool) or not isinstance(batch_size, Integral) or batch_size < 1:
+    check_sampling(dataset, sampler, batch_sampler, cost, is_private=is_private)
+    has_sampler = sampler is not None or batch_sampler is not None
+    if has_sampler and shuffle:
+        raise SettingsError("a sampler chooses the order of the samples: omit shuffle=True")
+    if batch_sampler is not None:
+        if batch_size not in (None, 1) or drop_last:  # 1 is the default of DataLoader
+            raise SettingsError("batch_sampler chooses the size of each batch: omit batch_size and drop_last")
+    elif isinstance(batch_size, bool) or not isinstance(batch_size, Integral) or batch_size < 1:
         raise SettingsError(f"batch_size is {batch_size!r}, but must be the number of samples of all ranks in a step")
     name, common = type(dataset).__name__, {"seed": seed, "rank": world.rank, **options}
     if is_stream(dataset):
@@ -45,11 +60,61 @@ def batch_source(
             f"divided=True is for an IterableDataset: each rank reads only its samples of a {name} anyway"
         )
     reader = SampleReader(dataset, collate, **common)
+    # Only a sampler can do without the length of the data set.
+    length = stated_length(dataset) if has_sampler and hasattr(dataset, "__getitem__") else num_samples_of(dataset)
+    if length is not None:
+        check_same_data(dataset, world, options, is_private=is_private)
+    costs = None if cost is None else SampleCosts(cost, length)
+    if has_sampler:
+        passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=seed, note=note, drop_last=drop_last)
+        passes.agree(world)
+        samples = "samples" if length is None else f"{length:,} samples"
+        batches = "batches" if sampler is None else f"{'full ' * drop_last}batches of {batch_size:,}"
+        description = f"{samples} in {batches} from a {passes.name}"
+        return SamplerSource(reader, passes, description, costs, sampler, passes.batch_sampler)
     shuffle = shuffle is None or shuffle
-    source = IndexedSource(reader, num_samples_of(dataset), int(batch_size), seed, shuffle, drop_last)
+    source = IndexedSource(reader, num_samples_of(dataset), int(batch_size), seed, shuffle, drop_last, costs=costs)
     if not source.length:
         raise DataError(f"the {name} gives no batch: it has {source.description}")
     return source
+
+
+def check_sampling(dataset: Any, sampler: Any, batch_sampler: Any, cost: Any, *, is_private: bool) -> None:
+    """Raise SettingsError if these arguments of a loader cannot be honoured."""
+    from hpctrain.run.loading.torch_stream_source import is_stream
+
+    if sampler is not None and batch_sampler is not None:
+        raise SettingsError("the loader got both sampler and batch_sampler: pass one of them")
+    for name, value in {"sampler": sampler, "batch_sampler": batch_sampler, "cost": cost}.items():
+        if value is None:
+            continue
+        if is_stream(dataset):
+            raise SettingsError(f"{name} needs indices, but the {type(dataset).__name__} is a stream: omit {name}")
+        if is_private:
+            raise SettingsError(f"privacy draws and divides each batch itself, by Poisson sampling: omit {name}")
+        if name != "cost" and (isinstance(value, type) or not hasattr(value, "__iter__")):
+            raise SettingsError(f"{name} is a {type(value).__name__}: pass a Sampler of torch, or a list")
+
+
+def sampler_passes(
+    dataset: Any,
+    sampler: Any,
+    batch_sampler: Any,
+    batch_size: int,
+    *,
+    seed: int,
+    note: Callable[[str], None],
+    drop_last: bool = False,
+) -> SamplerPasses:
+    """Return the passes of whichever of the two samplers is given. Raises SettingsError."""
+    from torch.utils.data import BatchSampler
+
+    from hpctrain.run.loading.torch_sampler_passes import SamplerPasses
+
+    if sampler is None:
+        return SamplerPasses(batch_sampler, dataset, type(batch_sampler).__name__, seed, note)
+    batches = BatchSampler(sampler, int(batch_size), bool(drop_last))
+    return SamplerPasses(batches, dataset, type(sampler).__name__, seed, note)
 
 
 def num_samples_of(dataset: Any) -> int:

@@ -41,10 +41,12 @@ class SampleRequest:
     Attributes:
         parts: the numbers of the samples of each batch to make; none is empty.
         epoch: the key of their random numbers.
+        indices: what the data set is asked for, by these numbers; None: the numbers themselves.
     """
 
     parts: Sequence[Indices]
     epoch: int
+    indices: Mapping[int, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,7 @@ def data_loader(source: Any, options: Mapping[str, Any], sampler: Any = None) ->
     if unknown := sorted(options.keys() - {*OPTIONS, "worker_init_fn"}):
         raise SettingsError(
             f"the loader chooses the samples of each rank itself, and has no argument {unknown[0]}: it takes shuffle, "
-            f"drop_last, collate_fn, worker_init_fn, {', '.join(OPTIONS)}"
+            f"sampler, batch_sampler, cost, drop_last, collate_fn, worker_init_fn, {', '.join(OPTIONS)}"
         )
     if options.get("num_workers"):
         internals.require(internals.WORKERS)
@@ -250,22 +252,25 @@ class _Batches:
         while True:  # again if a generator turns out to be used
             num_used = len(generators.used)
             with generators.watching():
-                made = [self._batch(ids.tolist(), request.epoch, generators) for ids in request.parts]
+                made = [self._batch(ids.tolist(), request, generators) for ids in request.parts]
             if len(generators.used) == num_used:
                 return next((batch for batch in made if isinstance(batch, Failure)), made)
 
-    def _batch(self, ids: list[int], epoch: int, generators: KeyedGenerators) -> Any:
-        samples = None if generators.used else self._at_once(ids)
+    def _batch(self, ids: list[int], request: SampleRequest, generators: KeyedGenerators) -> Any:
+        indices = [request.indices[number] for number in ids] if request.indices else ids
+        samples = None if generators.used else self._at_once(indices)
         if samples is None:
             samples = []
-            for index in ids:
-                generators.seed(epoch, index)
+            for number, index in zip(ids, indices, strict=True):
+                generators.seed(request.epoch, number)
                 try:
                     samples.append(self.dataset[index])
                 except Exception as error:
                     return Failure.of(f"sample {index} of the {type(self.dataset).__name__}", error)
-        generators.seed(epoch, _COLLATE, ids[0])
-        return collated(self._collate, samples, f"the samples {', '.join(map(str, ids[:4]))}{', ...' * (len(ids) > 4)}")
+        generators.seed(request.epoch, _COLLATE, ids[0])
+        return collated(
+            self._collate, samples, f"the samples {', '.join(map(str, indices[:4]))}{', ...' * (len(ids) > 4)}"
+        )
 
     def _at_once(self, ids: list[int]) -> Any:
         """None if the data set cannot, or if it raises: single samples then show which one it was."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -15,8 +15,10 @@ import numpy as np
 from hpctrain.arrays.nest import map_arrays
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace, Loader
-from hpctrain.data.order import Indices
+from hpctrain.data.order import Indices, ids_at
+from hpctrain.data.rows import LazyIndices
 from hpctrain.layout.blocks import blocks
+from hpctrain.run.loading.sample_costs import SampleCosts
 from hpctrain.run.loading.torch_reader import SampleReader, SampleRequest
 from hpctrain.train.forecast.workload import SampleSizes
 
@@ -50,10 +52,12 @@ class TaskSamples:
         """The words before "samples"."""
         return f"{self.length:,}"
 
-    def batch(self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0) -> TaskBatch:
+    def batch(
+        self, ids: Indices, global_size: int, epoch: int = 0, index: int = 0, indices: Mapping[int, Any] | None = None
+    ) -> TaskBatch:
         """Read these samples now, as one micro-batch."""
-        (data,) = self.reader.read_here(SampleRequest([ids], epoch)) if len(ids) else (None,)
-        return TaskBatch(None, None, ids, global_size, epoch, index, samples=self, collated=data)
+        (data,) = self.reader.read_here(SampleRequest([ids], epoch, indices)) if len(ids) else (None,)
+        return TaskBatch(None, None, ids, global_size, epoch, index, samples=self, collated=data, indices=indices)
 
     def first(self, num_samples: int) -> TaskBatch:
         """The first samples, which are repeated if there are too few."""
@@ -90,10 +94,12 @@ class TaskBatch(CollatedBatch):
 
     Attributes:
         parts: if it has been read as several micro-batches, these; nothing is then `collated`.
+        indices: see `BatchPlace`.
     """
 
     samples: TaskSamples
     parts: Sequence[TaskBatch] = ()
+    indices: Mapping[int, Any] | None = None
 
     @property
     def num_parts(self) -> int:
@@ -108,7 +114,7 @@ class TaskBatch(CollatedBatch):
 
     def of(self, cut: slice) -> TaskBatch:
         """Some of its samples, which are read again."""
-        return self.samples.batch(self.ids[cut], self.global_size, self.epoch, self.index)
+        return self.samples.batch(self.ids[cut], self.global_size, self.epoch, self.index, self.indices)
 
     def placeholder(self, length: int = 2) -> Batch:
         """Real samples: zeros may not be valid ones."""
@@ -118,10 +124,13 @@ class TaskBatch(CollatedBatch):
 class TaskLoader(Loader):
     """Reads in this thread or in workers: the user's code draws from the generators of its process."""
 
-    def __init__(self, dataset: TaskSamples, *, num_micro_batches: int, **settings: Any) -> None:
+    def __init__(
+        self, dataset: TaskSamples, *, num_micro_batches: int, costs: SampleCosts | None = None, **settings: Any
+    ) -> None:
         """Each batch has so many `parts`."""
         super().__init__(dataset, prefetch=0, **settings)
         self._samples, self._number = dataset, num_micro_batches
+        self._costs = costs
         self._pass_key: tuple[int, ...] = ()  # not the epoch of a `BatchPlace`, which is a secret in a private run
 
     def epoch(self, number: int, start: int = 0, stop: int | None = None) -> Generator[Batch]:
@@ -140,19 +149,31 @@ class TaskLoader(Loader):
         parts = [self._samples.batch(ids, global_size) for ids in self._parts_of(place)]
         return TaskBatch(None, None, place.ids, global_size, 0, 0, samples=self._samples, parts=parts)
 
+    def without_samples(self) -> Self:
+        """See `Loader`."""
+        self._costs = None
+        return super().without_samples()
+
+    def _mine(self, order: Indices | LazyIndices, batch: range, share: slice) -> Indices:
+        if not self._costs:
+            return super()._mine(order, batch, share)
+        ids = ids_at(order, batch)
+        return ids[self._costs.places(ids.tolist(), self._rank, self._num_parts)]
+
     def _read_all(self, places: Iterator[BatchPlace]) -> Generator[Batch]:
         ahead, current = tee(places)  # workers read ahead
-        requests = (SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch) for place in ahead)
+        requests = (
+            SampleRequest([ids for ids in self._parts_of(place) if len(ids)], place.epoch, place.indices)
+            for place in ahead
+        )
         with closing(self._samples.reader.read(requests, (*self._pass_key, self._rank))) as results:
             for place, collated in zip(current, results, strict=True):
                 data, common = iter(collated), (place.global_size, place.epoch, place.index)
+                whole = TaskBatch(None, None, place.ids, *common, samples=self._samples, indices=place.indices)
                 parts = [
-                    TaskBatch(
-                        None, None, ids, *common, samples=self._samples, collated=next(data) if len(ids) else None
-                    )
-                    for ids in self._parts_of(place)
+                    replace(whole, ids=ids, collated=next(data) if len(ids) else None) for ids in self._parts_of(place)
                 ]
-                yield TaskBatch(None, None, place.ids, *common, samples=self._samples, parts=parts)
+                yield replace(whole, parts=parts)
 
     def _parts_of(self, place: BatchPlace) -> list[Indices]:
         return [place.ids[cut] for cut in blocks(len(place.ids), self._number)]

@@ -24,6 +24,7 @@ from hpctrain.parallel.distribute import close
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
+from hpctrain.run.loading.torch_same_data import check_same_data
 from hpctrain.run.run import Run
 from hpctrain.train.engines.torch_channels_last import choose_memory_format, set_memory_format
 from hpctrain.train.forecast.workload import Workload
@@ -35,6 +36,7 @@ from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import TaskEngine
 from hpctrain.train.tasks.torch_task_model import groups_with_rate, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_sampler import SamplerLoader, task_sampling
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 from hpctrain.train.weights_origin import pretrained_of, read_origin
@@ -67,6 +69,11 @@ class UserTask:
                     f"datasets() must return all data on every rank, but rank 0 has {summaries[0]}, and rank {rank} "
                     f"has {summary}"
                 )
+        if self._data is None and not data.fingerprint:
+            for samples in (data.train, data.test):
+                if samples and not isinstance(samples, TaskStream):
+                    options = {"num_workers": job.data.workers}
+                    check_same_data(samples.reader.dataset, run.world, options, is_private=job.privacy.is_on)
         if data.test and not data.test_fingerprint:
             data = replace(data, test_fingerprint=self._ranks.once(partial(samples_digest, data.test)))
         self._data = data  # type: ignore[assignment]
@@ -108,7 +115,14 @@ class UserTask:
         module, optimizer, synchronizer = model.module, model.optimizer, model.synchronizer
         plan = synchronizer.plan
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
-        total_steps = job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
+        steps_per_epoch = num_batches(len(data.train), batch_size)
+        passes = costs = None
+        if overrides(task, "loader_options") and callable(task.loader_options) and not is_trial:
+            passes, costs = ranks.each(lambda: task_sampling(task, data.train, job, run, batch_size))
+        if passes:
+            passes.agree(run.world)
+            steps_per_epoch = passes.length or 0
+        total_steps = job.training.max_steps or job.training.epochs * steps_per_epoch
         scheduler = None if is_trial else ranks.each(lambda: task.schedule(optimizer, total_steps))
         callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task, scheduler))
         if not is_trial:
@@ -126,13 +140,16 @@ class UserTask:
             num_parts=job.training.micro_batches if job.training.reproducible else 0,
             num_micro_batches=plan.accumulation.num_micro_batches,
         )
+        train_loader: Callable[..., TaskLoader] = partial(loader, costs=costs)
+        if passes:
+            train_loader = partial(SamplerLoader, passes=passes, costs=costs, **loader.keywords)
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
         has_own_schedule = scheduler is not None or not groups_with_rate(optimizer)
         return TaskOnRank(
             synchronizer=synchronizer,
             engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule),
             data=data,
-            train_loader=_train_loader(loader, data.train, plan),
+            train_loader=_train_loader(train_loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
             learning_rate=partial(_present_rate, optimizer) if has_own_schedule else of_settings,
             model_name=f"{type(module).__name__} of {type(task).__name__}",

@@ -309,7 +309,7 @@ class Broken(Dataset):
         (lambda run: run.step(loss=torch.ones(3)), r"Tensor of shape \(3,\) as loss"),
         (lambda run: run.loader([1], 0), "batch_size is 0"),
         (lambda run: run.loader([1], 2, drop_last=True), "gives no batch"),
-        (lambda run: run.loader([1], 1, sampler=[0]), "has no argument sampler"),
+        (lambda run: run.loader([1], 1, in_order=False), "has no argument in_order"),
         (lambda run: [*run.loader(Broken(), 4)], r"rank 0 cannot read sample 2 of the Broken: ZeroDivisionError"),
         (lambda run: [*run.loader(Broken(), 4, num_workers=1)], r"rank 0 cannot read sample 2 .*test_run.py, line"),
         (lambda run: [*run.loader([torch.ones(1), torch.ones(2)], 2, collate_fn=default_collate)], "pads them"),

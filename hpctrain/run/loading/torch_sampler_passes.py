@@ -1,0 +1,256 @@
+"""`SamplerPasses`: the global batches of a user's sampler, as indices.
+
+Every rank runs the whole sampler, with global generators that are seeded alike, so a pass needs no communication.
+A resumed pass is drawn again from the state in which it began, without reading samples.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Any
+from zlib import crc32
+
+from hpctrain.arrays.global_generators import generators_kept, global_generators, seed_generator
+from hpctrain.collectives.group import Group
+from hpctrain.errors import CheckpointError, DataError, SettingsError
+from hpctrain.run.loading.batch_source import other_batches_error
+from hpctrain.run.loading.torch_checksum import checksum
+from hpctrain.run.loading.torch_sampler_state import SamplerState, same
+from hpctrain.run.loading.torch_stream_source import stated_length
+
+_VERSION = 1
+_NUM_TRIAL_BATCHES = 8
+
+
+@dataclass(frozen=True)
+class DrawnBatch:
+    """A global batch before it is read.
+
+    Attributes:
+        indices: those of the data set, by the number of the draw in its pass.
+        checksum: of the pass up to here.
+        state: returns what a checkpoint needs to resume after this batch.
+    """
+
+    indices: dict[int, Any]
+    checksum: int
+    is_last: bool
+    state: Callable[[], dict[str, Any]]
+
+
+class _PassGenerators:
+    """The global generators as a sampler sees them in one pass."""
+
+    def __init__(self, seed: int, key: int) -> None:
+        self._key = f"sampler {seed} {key}"
+        self._states: dict[str, Any] = {}
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        generators = global_generators()
+        with generators_kept():
+            for name, generator in generators.items():
+                if name in self._states:
+                    generator.set(self._states[name])
+                else:
+                    seed_generator(name, crc32(f"{self._key} {name}".encode()))
+            yield
+            self._states = {name: generator.get() for name, generator in generators.items()}
+
+
+class _Draws:
+    """One iteration over a batch sampler. `waiting` has the batches that are drawn and not yet handed on."""
+
+    def __init__(self, sampler: Any, generators: _PassGenerators) -> None:
+        self._batches = _index_lists(sampler)
+        self._generators = generators
+        self._num_samples = 0
+        self.waiting: deque[tuple[dict[int, Any], int]] = deque()
+        self.num_calls = 0
+        self.checksum = 0
+
+    def draw(self, number: int, *, keep: bool = True) -> None:
+        self.num_calls += number
+        with self._generators.in_use():
+            for indices in islice(self._batches, number):
+                are_numbers = {*map(type, indices)} == {int}
+                self.checksum = checksum(repr(indices) if are_numbers else indices, self.checksum)
+                if keep:
+                    self.waiting.append((dict(enumerate(indices, self._num_samples)), self.checksum))
+                self._num_samples += len(indices)
+
+    def has_more(self) -> bool:
+        if not self.waiting:
+            self.draw(1)
+        return bool(self.waiting)
+
+
+class SamplerPasses:
+    """Draws passes from a batch sampler, and resumes them."""
+
+    def __init__(self, sampler: Any, dataset: Any, name: str, seed: int, note: Callable[[str], None]) -> None:
+        """Raises SettingsError if the sampler gives only the part of one rank."""
+        self.name = name
+        self.batch_sampler = sampler
+        self._seed = seed
+        self._note = note
+        self._state = SamplerState(sampler, dataset)
+        self._is_saved = False
+        # An epoch above 0 has been set by the script already.
+        self._given_epochs = {path: min(epoch, 0) for path, epoch in self._epoch_attributes().items()}
+        self._newest: _Draws | None = None
+        self._open_length: int | None = None
+        for _, owner, attribute, value in self._state.attributes():
+            if attribute.lstrip("_") in ("num_replicas", "world_size") and isinstance(value, int) and value > 1:
+                raise SettingsError(
+                    f"the {type(owner).__name__} has {attribute}={value}, but the loader divides each batch among the "
+                    f"ranks itself: pass the sampler that one process would use ({attribute}=1, rank=0), or none"
+                )
+
+    def agree(self, world: Group) -> None:
+        """Give the sampler's generators the states of rank 0, and compare batches. All ranks. Raises DataError."""
+        if world.size == 1:
+            return
+        generators = self._state.generators()
+        states = {path: generator.get() for path, generator in generators.items() if world.rank == 0}
+        for path, state in world.comm.gather_objects(states)[0].items():
+            if path in generators:
+                generators[path].set(state)
+        if len({*world.comm.gather_objects(self._trial_checksum())}) > 1:
+            raise other_batches_error(f"the {self.name}")
+
+    def _trial_checksum(self) -> int | None:
+        shared = {id(value): value for *_, value in self._state.attributes() if self._state.is_data(value)}
+        with suppress(Exception):  # it cannot be copied, or is not ready; each step compares the batches too
+            draws = _Draws(deepcopy(self.batch_sampler, shared), _PassGenerators(self._seed, 0))
+            draws.draw(_NUM_TRIAL_BATCHES, keep=False)
+            return draws.checksum
+        return None
+
+    @property
+    def length(self) -> int | None:
+        """The number of batches that the sampler states for the open pass, or else for the next."""
+        return self._open_length or self._stated_length(0)
+
+    def _stated_length(self, key: int) -> int | None:
+        before = self._state.snapshot()  # some samplers count their batches by drawing them
+        with _PassGenerators(self._seed, key).in_use():
+            length = stated_length(self.batch_sampler)
+        if not same(before, self._state.snapshot()):
+            self._state.load(before)
+        return length
+
+    def keep_in_checkpoints(self) -> None:
+        """Say that the sampler is as a resumed script makes it, and that checkpoints will hold `state_dict`."""
+        if not self._is_saved:
+            self._state.set_baseline()
+        self._is_saved = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the present state of the sampler."""
+        return {"version": _VERSION, "given_epochs": self._given_epochs, **self._state.snapshot()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Raises CheckpointError."""
+        if state.get("version") != _VERSION:
+            raise CheckpointError(
+                f"the checkpoint has no state of version {_VERSION} for the {self.name}: resume with the script and "
+                "the release that wrote it"
+            )
+        self._given_epochs = state["given_epochs"]
+        self._state.load(state)
+
+    def batches(self, key: int, epoch: int, start: int, state: Any) -> Generator[DrawnBatch]:
+        """Yield a pass from batch `start` on; `state` is that of the batch before. Raises DataError."""
+        saved = state() if callable(state) else state
+        if saved:
+            self.load_state_dict(saved["begin"])
+        else:
+            self._set_epoch(key, epoch)
+        begin = self.state_dict()
+        length = self._stated_length(key)
+        draws = _Draws(self.batch_sampler, _PassGenerators(self._seed, key))
+        draws.draw(start, keep=False)
+        if saved:
+            self._catch_up(draws, saved)
+        self._newest = draws
+        self._open_length = length
+        number = start
+        try:
+            while draws.has_more():
+                indices, total = draws.waiting.popleft()
+                number += 1
+                # Looking ahead would delay what the script changes in the sampler, so a stated length is believed.
+                is_last = number >= (length or 0) and not draws.has_more()
+                if number == start + 1 or is_last:
+                    self._note_unsaved_state(begin)
+                yield DrawnBatch(indices, total, is_last, partial(self._state_of_pass, begin, draws, total))
+        finally:
+            self._open_length = None
+        if not number:
+            raise DataError(f"the {self.name} gives no batch: each iter() of it must begin a new pass")
+
+    def _state_of_pass(self, begin: Mapping[str, Any], draws: _Draws, total: int) -> dict[str, Any]:
+        now = self.state_dict() if draws is self._newest else None  # else it belongs to a later pass
+        return {"begin": begin, "checksum": total, "calls": draws.num_calls, "now": now}
+
+    def _catch_up(self, draws: _Draws, saved: Mapping[str, Any]) -> None:
+        """Draw the batches that had been read ahead, and restore what the script had changed during the pass."""
+        if draws.checksum != saved["checksum"]:
+            self._note(
+                f"the {self.name} does not repeat the first {draws.num_calls:,} batches of its pass, so the resumed "
+                "run may get other samples than an undisturbed one: seed it, and change it only between passes"
+            )
+        draws.draw(saved["calls"] - draws.num_calls)
+        if saved["now"]:
+            self.load_state_dict(saved["now"])
+
+    def _epoch_attributes(self) -> dict[str, int]:
+        return {
+            path: value
+            for path, _, name, value in self._state.attributes()
+            if name.endswith("epoch") and not name.endswith("per_epoch") and isinstance(value, int)
+        }
+
+    def _set_epoch(self, key: int, epoch: int) -> None:
+        """Call `set_epoch`, unless the script or the sampler itself counts the epochs."""
+        if not self._is_saved or self._epoch_attributes() != self._given_epochs:
+            return
+        with _PassGenerators(self._seed, ~key).in_use():
+            for part in self._state.parts().values():
+                if hasattr(part, "set_epoch"):
+                    part.set_epoch(epoch)
+                    break  # it passes the call on to those that it wraps
+        self._given_epochs = self._epoch_attributes()
+
+    def _note_unsaved_state(self, begin: Mapping[str, Any]) -> None:
+        parts = self._state.parts().values()
+        has_iterator = any(isinstance(part, Iterator) and not hasattr(part, "__dict__") for part in parts)
+        if has_iterator and not any(hasattr(part, "state_dict") for part in parts):
+            self._note(
+                f"the {self.name} keeps an iterator, which cannot be saved, so a run that is resumed after its first "
+                "pass may get other batches: make iterators in __iter__, or add state_dict() and load_state_dict()"
+            )
+        if not self._is_saved and not same(begin, self.state_dict()):
+            self._note(
+                f"the {self.name} has a state, which is not saved between passes because its loader is made inside the "
+                "loop: if later passes depend on it, make the loader before the loop, or pass that state to run.track()"
+            )
+
+
+def _index_lists(sampler: Any) -> Iterator[list[Any]]:
+    for batch in sampler:
+        indices = batch.tolist() if hasattr(batch, "tolist") else batch
+        if isinstance(indices, str) or not hasattr(indices, "__iter__"):
+            raise DataError(
+                f"batch_sampler gives a {type(indices).__name__}, not a list of indices: pass it as sampler instead"
+            )
+        indices = [index.item() if getattr(index, "ndim", None) == 0 else index for index in indices]
+        if indices:
+            yield indices
