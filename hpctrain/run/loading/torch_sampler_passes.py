@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Any
 from zlib import crc32
 
-from hpctrain.arrays.global_generators import generators_kept, global_generators, seed_generator
+from hpctrain.arrays.global_generators import global_generators, seed_generator
 from hpctrain.collectives.group import Group
 from hpctrain.errors import CheckpointError, DataError, SettingsError
 from hpctrain.run.loading.batch_source import other_batches_error
@@ -47,15 +47,17 @@ class DrawnBatch:
 class _PassGenerators:
     """The global generators as a sampler sees them in one pass."""
 
-    def __init__(self, seed: int, key: int) -> None:
+    def __init__(self, seed: int, key: int, *, only_torch: bool = False) -> None:
+        self._unused = ("python", "numpy") if only_torch else ()  # their states are slow to exchange
         self._key = f"sampler {seed} {key}"
         self._states: dict[str, Any] = {}
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        generators = global_generators()
-        with generators_kept():
+        generators = {name: one for name, one in global_generators().items() if name not in self._unused}
+        with ExitStack() as undo:
             for name, generator in generators.items():
+                undo.callback(generator.set, generator.get())
                 if name in self._states:
                     generator.set(self._states[name])
                 else:
@@ -139,6 +141,8 @@ class SamplerPasses:
         return self._open_length or self._stated_length(0)
 
     def _stated_length(self, key: int) -> int | None:
+        if _is_of_torch(self.batch_sampler):
+            return stated_length(self.batch_sampler)
         before = self._state.snapshot()  # some samplers count their batches by drawing them
         with _PassGenerators(self._seed, key).in_use():
             length = stated_length(self.batch_sampler)
@@ -175,7 +179,8 @@ class SamplerPasses:
             self._set_epoch(key, epoch)
         begin = self.state_dict()
         length = self._stated_length(key)
-        draws = _Draws(self.batch_sampler, _PassGenerators(self._seed, key))
+        generators = _PassGenerators(self._seed, key, only_torch=_is_of_torch(self.batch_sampler))
+        draws = _Draws(self.batch_sampler, generators)
         draws.draw(start, keep=False)
         if saved:
             self._catch_up(draws, saved)
@@ -242,6 +247,13 @@ class SamplerPasses:
                 f"the {self.name} has a state, which is not saved between passes because its loader is made inside the "
                 "loop: if later passes depend on it, make the loader before the loop, or pass that state to run.track()"
             )
+
+
+def _is_of_torch(sampler: Any) -> bool:
+    """Return whether it is one of torch's own samplers or a list, which run no code of the user."""
+    if hasattr(sampler, "sampler") and not _is_of_torch(sampler.sampler):
+        return False
+    return type(sampler) is list or type(sampler).__module__.startswith("torch.utils.data.")
 
 
 def _index_lists(sampler: Any) -> Iterator[list[Any]]:

@@ -189,9 +189,8 @@ def test_refusals(folder):
                 list(run.loader(NUMBERS, **options))
 
 
+@pytest.mark.mpi(min_size=2)
 def test_what_differs_between_ranks_is_refused(group, folder):
-    if group.size == 1:
-        pytest.skip("needs several ranks")
     for dataset in (data.Subset(NUMBERS, [group.rank]), data.TensorDataset(NUMBERS + 0.5 * group.rank)):
         with pytest.raises(hpctrain.DataError, match="rank 1 differs"):
             check_same_data(dataset, group, {}, is_private=False)
@@ -292,10 +291,9 @@ def plain_loss(task):
         ("cost", 4, ("training.epochs=3", "data.shuffle=false")),
     ],
 )
-@pytest.mark.parametrize("stages", [1, 2])
-def test_a_resumed_task_equals_a_plain_process(group, on_ranks, folder, kind, stop_at, settings, stages):
-    if group.size % stages:
-        pytest.skip("needs a rank for each stage")
+@pytest.mark.parametrize("is_pipeline", [False, True])
+def test_a_resumed_task_equals_a_plain_process(group, on_ranks, folder, kind, stop_at, settings, is_pipeline):
+    stages = 2 if is_pipeline and group.size == 2 else 1
     settings = (*QUIET, *settings, "training.dtype=float64", "training.batch_size=4", f"run.dir={folder}")
     task = Sampled(kind)
     task.stop_at = stop_at
