@@ -19,8 +19,10 @@ from hpctrain.data.batch import Batch
 from hpctrain.errors import CommunicationError, ModelError
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.adapters.torch_sync_batch_norm import refuse_training
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.forward_backward.torch_loss_weights import global_sums
+from hpctrain.parallel.forward_backward.torch_same_batch import check_same_batch
 from hpctrain.parallel.forward_backward.torch_user_loss import LossFunction, UserLoss
 from hpctrain.parallel.passes.torch_keyed_draws import use_up_key
 from hpctrain.parallel.passes.torch_passes import TorchChunks
@@ -100,7 +102,9 @@ def run_passes(
     else:
         synchronizer.meet("calls forward_backward() or predict() without gradients")
     batch, kind, divisor = _agree_on_batch(synchronizer, model, inputs, targets, weights)
-    with synchronizer.batch() if trains else nullcontext():
+    if is_loss:
+        check_same_batch(synchronizer, inputs, targets)
+    with synchronizer.batch() if trains else nullcontext(), CountedSamples(count=plan.axes["tensor"].rank == 0):
         loss, has_borrowed = _compute(synchronizer, model, loss_fn, batch, kind, divisor, is_loss=is_loss)
     if has_borrowed and synchronizer.stage:
         synchronizer.stage.repay()
@@ -191,8 +195,6 @@ def _agree_on_batch(
         synchronizer.layers.agree(inputs, targets)
     if synchronizer.stage and synchronizer.stage.needs_inputs:
         synchronizer.stage.samples.check(inputs)
-    elif synchronizer.stage and plan.placement.num_stages > 1 and torch.is_grad_enabled():
-        synchronizer.stage.pairs.check(plan, inputs, targets)
     number, count = replica(model)
     ids = number + count * np.arange(num_samples)  # numbered as in the global batch
     return Batch(inputs, targets, ids, global_size, key, 0, is_array=is_tensor), kind, divisor

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from hpctrain.data.batch import Batch
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.passes.torch_passes import TorchChunks, TorchPass
 from hpctrain.torch_support.torch_part import plain
@@ -87,7 +88,7 @@ class LoopChunks(TorchChunks):
             with self._in_loss():
                 return super().loss(forward_pass)
         outputs, loss = forward_pass.result, None
-        with suppress(Exception):  # functions need not support empty tensors
+        with suppress(Exception), CountedSamples(count=False):  # functions need not support empty tensors
             (loss,) = self.loss_fn(*each_tensor((outputs, forward_pass.batch.targets), _without_samples))
         if loss is None or not (loss.requires_grad and loss.isfinite()):
             with plain():

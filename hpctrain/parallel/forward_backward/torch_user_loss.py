@@ -23,6 +23,7 @@ from hpctrain.arrays.host_transfers import read_scalars
 from hpctrain.collectives.bounded_cache import BoundedCache
 from hpctrain.errors import ModelError
 from hpctrain.parallel.checks.late_reads import LateReads
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_additivity import AdditivityResult, check_additivity
 from hpctrain.parallel.forward_backward.torch_recorded_loss import LossRecorder, RecordedLoss
 from hpctrain.torch_support.tracing.torch_pytree import each_tensor, tensors_in
@@ -135,7 +136,8 @@ class UserLoss:
 
     def _call_again(self, arguments: Any, tensors: Sequence[torch.Tensor], _: int) -> tuple[torch.Tensor, list[Any]]:
         left = iter(tensors)
-        loss = self._compute(*each_tensor(arguments, lambda _: next(left)))
+        with CountedSamples(count=False):
+            loss = self._compute(*each_tensor(arguments, lambda _: next(left)))
         return loss, [loss]
 
     def _conclude(self, found: AdditivityResult | None, kind: Hashable, *, replays_agree: bool) -> None:
