@@ -93,7 +93,7 @@ setup(
             "torch-geometric",
         ],
         # torch's own tests import expecttest. The others are for examples and exports.
-        "test-slow": ["expecttest", "scikit-learn", "wandb", "webdataset", "xarray", "zarr"],
+        "test-slow": ["expecttest", "scikit-learn", "torchmetrics", "wandb", "webdataset", "xarray", "zarr"],
         "check": ["mkdocs-material", "mypy", "ruff"],
         "dev": ["hpctrain[check,test,test-slow]", "pre-commit"],
     },

@@ -39,7 +39,6 @@ class Potential(nn.Module):
 
 if __name__ == "__main__":
     with hpctrain.Run("graphs", dir="runs/graphs") as run:
-        torch.manual_seed(run.seed)
         model = Potential().to(run.device)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
         model, optimizer = hpctrain.distribute(model, optimizer)

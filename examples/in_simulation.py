@@ -43,7 +43,6 @@ def train(everyone, simulators: range, num_steps: int) -> None:
                 everyone.send(message, rank)
 
     with hpctrain.Run("lorenz", dir="runs/lorenz") as run:
-        torch.manual_seed(run.seed)
         model = torch.nn.Sequential(torch.nn.Linear(8, 128), torch.nn.SiLU(), torch.nn.Linear(128, 8))
         optimizer = torch.optim.Adam(model.to(run.device, torch.float64).parameters(), lr=0.003)
         model, optimizer = hpctrain.distribute(model, optimizer)

@@ -53,7 +53,6 @@ if __name__ == "__main__":
         if run.world.rank == 0 and not Path("shards").exists():
             write_shards()
         run.world.barrier()
-        torch.manual_seed(0)
         model = nn.Sequential(nn.Flatten(), nn.Linear(64, 8)).to(run.device)
         model, optimizer = hpctrain.distribute(model, torch.optim.SGD(model.parameters(), 0.1))
         divided = "--divided" in sys.argv

@@ -41,7 +41,7 @@ OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broad
 # Their other methods are for the package itself.
 METHODS = {
     "Run": [
-        *("loader", "track", "epochs", "steps", "mean", "sum", "step", "log", "save", "stop", "note", "warn"),
+        *("loader", "track", "epochs", "steps", "mean", "sum", "gather", "step", "log", "save", "stop", "note", "warn"),
         "is_catching_up",
         *("name", "dir", "seed", "device"),
     ],

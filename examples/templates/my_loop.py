@@ -24,7 +24,6 @@ parser.add_argument("--epochs", type=int, default=5)
 options = parser.parse_args()
 
 with hpctrain.Run("my_loop", dir=options.dir) as run:
-    torch.manual_seed(run.seed)
     on_gpu = run.device.type == "cuda"
     training = run.loader(waves(1000), batch_size=64, pin_memory=on_gpu)  # over all ranks together
     validation = run.loader(waves(200), batch_size=64, shuffle=False, pin_memory=on_gpu)
@@ -33,7 +32,6 @@ with hpctrain.Run("my_loop", dir=options.dir) as run:
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     model, optimizer = hpctrain.distribute(model, optimizer)
-    torch.manual_seed(run.seed + 1 + hpctrain.replica(model)[0])  # dropout should differ between replicas
     run.track(model=model, optimizer=optimizer, scheduler=scheduler)  # saved in checkpoints, and loaded here
 
     def losses(points: torch.Tensor, heights: torch.Tensor) -> torch.Tensor:

@@ -49,8 +49,9 @@ def warn_of_lost_gradient(call: str, *arrays: Any) -> None:
     remedy = "call it in a torch.autograd.Function whose backward() sends the gradients back"
     if call.startswith("all_gather"):
         remedy = (
-            "put x back in its rows, as in `whole = world.all_gather(x.detach()); whole[start : start + len(x)] = x`, "
-            "and multiply a loss that every rank computes from `whole` by world.size, because gradients are averaged"
+            "use run.gather(x) of hpctrain.Run. Without a run, put x back in its rows, as in `whole = "
+            "world.all_gather(x.detach()); whole[start : start + len(x)] = x`, and multiply a loss that every rank "
+            "computes from `whole` by world.size, because gradients are averaged"
         )
     warnings.warn(
         f"{call}() got a tensor x that requires a gradient, but no gradient flows back from its result. If you need "

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property, partial
@@ -32,12 +32,19 @@ from hpctrain.launch.environment import given_settings
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
+from hpctrain.parallel.forward_backward.check_interval import is_check_due
+from hpctrain.parallel.forward_backward.counted_samples import do_samples_count
 from hpctrain.resilience.fatal import end_world_on_exceptions
 from hpctrain.run.device import use_torch_device
+from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.gpu import use_gpu
 from hpctrain.run.loader import RunLoader
+from hpctrain.run.loading.batch_source import LoadedBatch
 from hpctrain.run.loading.source_choice import batch_source
+from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.logged_values import as_scalars
+from hpctrain.run.metric_objects import MetricObjects
+from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.reporters.exports import check_installed
 from hpctrain.run.reports import RunReports
 from hpctrain.run.run_state import RunState
@@ -101,7 +108,8 @@ class Run(RunState):
             settings: those of the sections `run` and `checkpoint`, such as "checkpoint.every_minutes=30", and the step
                 limit "training.max_steps=1000". Those in the environment variable HPCTRAIN_SETTINGS take precedence.
             dir: the run directory; the run continues from its newest checkpoint. Default: a new one in runs/NAME.
-            seed: of the order of samples and of their augmentation; default: 0, or that of the continued run.
+            seed: of the order of samples, of their augmentation, and of the global random generators that the script
+                does not seed; default: 0, or that of the continued run.
         """
         super().__init__()
         named = [f"run.name={written(name)}", *([] if seed is None else [f"run.seed={seed}"])]
@@ -114,6 +122,9 @@ class Run(RunState):
         self._is_script = True
         self._loop: ScriptLoop | None = None
         self._divisors: Any = 0.0  # the sum of those of `mean`: NaN after invalid weights on a GPU
+        self._num_losses = 0  # calls of `mean`
+        self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
+        self.metric_objects = MetricObjects(self, self._counts_for_metric)
         self._until_the_end = ExitStack()
 
     @classmethod
@@ -196,6 +207,9 @@ class Run(RunState):
                 log.info("%s by %s (uid %d)", what, user_name(geteuid()), geteuid())
                 self.reports.notes += notes_on_access(self.settings.run, run_dir.path)
             self.tracked = TrackedState(self.world, checkpoint, self.note)
+            self.tracked.metrics = self.metric_objects
+            self.at_end(self.metric_objects.close)
+            self.metric_objects.watch()
             if self.settings.privacy.is_on or (checkpoint and "privacy" in checkpoint.state):
                 self._open_budget()
             if files := supervision():
@@ -258,6 +272,10 @@ class Run(RunState):
             self.at_end(private.close)
         if "torch" in sys.modules:
             _ = self.device  # before the script allocates on a GPU
+        self._place = ReplicaPlace(self.world, self._loop.synchronizers)
+        self.tracked.generators = self._loop.draws = ScriptDraws(self, self._place)
+        self.at_end(self._loop.draws.close)
+        self._loop.logged_values = LogComparison(self)
         self.reports.describe(script_record(self.settings.tables(), sys.argv))
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
@@ -265,6 +283,7 @@ class Run(RunState):
             error = None
         try:
             if error is None and self._loop and not self.summary:
+                self._loop.logged_values.compare()
                 self._loop.finish()
         except BaseException as failure:
             self._close(failure)
@@ -298,7 +317,10 @@ class Run(RunState):
         array. Call it after `distribute`. Raises ModelError for an object that cannot be saved, or loaded.
         """
         if self._loop:
+            self.metric_objects.watch()
+            self._loop.draws.compare_seeds()
             self._loop.arrival.track(objects)
+            self._loop.draws.after_track()
         else:
             self.tracked.add(objects)
         for thing in objects.values():
@@ -330,6 +352,8 @@ class Run(RunState):
         shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
         """
         loop = self._script_loop("loader")
+        self.metric_objects.watch()
+        loop.draws.compare_seeds()
         common: dict[str, Any] = {"seed": self.seed, "world": self.world, "note": loop.note_once, "divided": divided}
         source = batch_source(
             dataset, batch_size, shuffle=shuffle, drop_last=drop_last, collate=collate_fn, **common, **options
@@ -348,11 +372,15 @@ class Run(RunState):
 
     def epochs(self, number: int) -> Iterator[int]:
         """Like `range(number)`, from the epoch of the checkpoint on. It ends early at the step limit, or by `stop`."""
-        return self._script_loop("epochs").epochs(number)
+        loop = self._script_loop("epochs")
+        self.metric_objects.watch()
+        return loop.draws.in_loop(f"epochs {loop.position.phase}", loop.epochs(number), lambda: self.is_catching_up)
 
     def steps(self, number: int) -> Iterator[int]:
         """Like `epochs`, for a loop that makes one step in each round: from `num_steps` to `number`."""
-        return self._script_loop("steps").steps(number)
+        loop = self._script_loop("steps")
+        self.metric_objects.watch()
+        return loop.draws.in_loop(f"steps {number}", loop.steps(number), lambda: self.is_catching_up)
 
     def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The mean of `values` over the global batch, on every rank; its `backward()` gives the gradient of that mean.
@@ -363,11 +391,21 @@ class Run(RunState):
         from hpctrain.run.torch_mean import global_mean
 
         mean, divisor = global_mean(self.world, values, weights, is_filler=self._is_filler("mean", values, loader))
+        self._check_losses(values)
         if weights is not None:
             self._divisors = self._divisors + divisor
         if self._loop and self._loop.private and mean.requires_grad:
             return self._loop.private.mean(mean, values, has_weights=weights is not None)
         return mean
+
+    def _check_losses(self, values: Any) -> None:
+        """A model with split layers compares its inputs, but only the losses show whether the targets differ."""
+        self._num_losses += 1
+        if is_check_due(self._num_losses) and (plan := self._place.plan) and plan.loop_parts != "local":
+            from hpctrain.parallel.forward_backward.torch_same_batch import check_same_values
+
+            losses = values if getattr(values, "requires_grad", False) else ()
+            check_same_values(plan, losses, "passed different losses to run.mean()")
 
     def sum(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The sum of `values`, (samples, ...), over the samples of the global batch: in 64 bits, without a gradient."""
@@ -376,8 +414,46 @@ class Run(RunState):
         is_filler = self._is_filler("sum", values, loader)
         return global_sum(self.world, values, self._script_loop("sum").num_copies, is_filler=is_filler)
 
+    def gather(self, values: Any, *, loader: RunLoader | None = None) -> torch.Tensor:
+        """The `values`, (samples, ...), of the global batch on every rank: in its order, and without fillers.
+
+        A loss that is computed from the result, such as a contrastive one, has the gradient of one process. All ranks
+        must then call its `backward()`. Without a loader, replicas are taken to have the rows `number::count`. Raises
+        ModelError if ranks differ in more than the number of samples, and with DP-SGD.
+        """
+        from hpctrain.run.torch_gather import global_values
+
+        loop = self._script_loop("gather")
+        if loop.private:
+            raise ModelError(
+                "with privacy, the loss of a sample must not depend on other samples, so run.gather() is refused: use "
+                "run.mean() or run.sum()"
+            )
+        if do_samples_count() is not None:
+            raise ModelError(
+                "run.gather() needs the whole batch on all ranks, but forward_backward() computes parts of it: gather "
+                "the outputs of model(inputs) on a mesh without pipeline and domain, or those of hpctrain.predict()"
+            )
+        self._gathered = loop.batch_of(values, loader)
+        return global_values(self.world, values, self._gathered, self._place, loop.note_once)
+
     def _is_filler(self, caller: str, values: Any, loader: RunLoader | None) -> bool:
-        return self._script_loop(caller).takes_filler(values, None if loader is None else loader.is_filler)
+        batch = self._script_loop(caller).batch_of(values, loader)
+        return batch is not None and not batch.num_samples
+
+    def _counts_for_metric(self, arguments: Sequence[Any]) -> bool | None:
+        """See `MetricObjects`."""
+        in_pass = do_samples_count()
+        if in_pass is not None or self._loop is None:
+            return in_pass
+        values = next((argument for argument in arguments if getattr(argument, "ndim", 0)), None)
+        batch = self._loop.batch_of(values, None)
+        if batch is None:
+            return None
+        # With one sample, a part and the gathered batch look alike. Counting it on one rank is right for both.
+        if batch is self._gathered and values is not None and len(values) == batch.global_size > 1:
+            return self.world.rank == 0
+        return batch.num_samples > 0 and self._place.is_first
 
     def step(self, **values: Any) -> None:
         """End a step: log these numbers, and write a checkpoint if one is due. Call it last for each step.
@@ -387,7 +463,10 @@ class Run(RunState):
         """
         if len(values) > MOST_VALUES:
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
-        self._script_loop("step").step(self._read("run.step()", values))
+        loop = self._script_loop("step")
+        if not self.num_steps:
+            loop.draws.before_first_step(has_pass=bool(loop.position.open_passes))
+        loop.step(self._read("run.step()", values))
 
     def _read(self, caller: str, values: Mapping[str, Any]) -> dict[str, float]:
         """With one wait for a GPU. Raises ModelError."""
@@ -400,7 +479,10 @@ class Run(RunState):
         return dict(zip(scalars, numbers, strict=True))
 
     def log(self, **values: Any) -> None:
-        """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it."""
+        """Record results at this step, such as those of an evaluation: the numbers of rank 0. Any rank may call it.
+
+        If ranks of a script give different numbers, a warning follows at the next checkpoint, or at the end.
+        """
         numbers = self._read("run.log()", values)
         if self.is_catching_up:
             return
@@ -408,6 +490,7 @@ class Run(RunState):
         if self._loop:
             self.reports.begin(self._loop.info())
             self._loop.note_results(named)
+            self._loop.logged_values.add(numbers)
         epoch = self._loop.position.epoch if self._loop else self.epoch_of_step(self.num_steps)
         self.step_end.record_evaluation(named, epoch=epoch, samples=0, seconds=self.timer.restart())
 

@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 import torch
 
+from hpctrain.collectives.group import Group
+from hpctrain.comm.solo import Solo
 from hpctrain.compat.horovod.torch_handles import with_gradient
 from hpctrain.errors import ModelError
 from hpctrain.nn.domain_axis import DomainAxis
@@ -27,10 +29,16 @@ from hpctrain.parallel.passes.torch_passes import _Take
 from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
 from hpctrain.parallel.tensor.torch_split_classes import split_cross_entropy
 from hpctrain.parallel.tensor.torch_split_linear import split_linear
+from hpctrain.run.torch_gather import _GatherRows, _SumOfRanks
 
 # Through NumPy, like communication, which autograd does not see.
 SHIFT = Operator(*(lambda x, by=by: torch.from_numpy(x.numpy().take(by, 0)) for by in ([1, 2, 0], [2, 0, 1])))
 CLASSES = SplitClasses(TensorAxis(), range(2), 2)
+
+
+@cache
+def alone() -> Group:
+    return Group(Solo())
 
 
 def doubled(x: torch.Tensor) -> torch.Tensor:
@@ -48,11 +56,13 @@ EXAMPLES: dict[str, tuple[Any, ...]] = {
     "_Call": (with_own_gradients, (3, 2), (2, 2)),
     "_Convolution": (lambda *tensors: row_convolution(*tensors, DomainAxis()), (1, 1, 3), (2, 1, 3), (2,)),
     "_Differentiable": (doubled, (3,)),
+    "_GatherRows": (lambda x: _GatherRows.apply(x, alone(), True, 0, 1), (3,)),
     "_Linear": (_Linear.apply, (3, 2), (2, 2), (2,)),
     "_Normalised": (lambda x: normalise(x, lambda x: x.detach().mean(1, keepdim=True)), (2, 3)),
     "_Operated": (lambda x: apply_operator(SHIFT, x), (3,)),
     "_Product": (lambda x, weight: split_linear(x, weight, SHIFT), (3, 2), (2, 2)),
     "_SplitCrossEntropy": (lambda x: split_cross_entropy(x, torch.tensor([0, 1, 1]), CLASSES, 0.1)[0], (3, 2)),
+    "_SumOfRanks": (lambda x: _SumOfRanks.apply(x, alone()), (3,)),
     "_Take": (_Take.apply, (3,)),
     "_Transformable": (lambda x: _Transformable.apply(x, SHIFT), (3,)),
 }

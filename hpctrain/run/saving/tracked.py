@@ -8,13 +8,14 @@ The entry "tracked" of the checkpoint's state says which it is.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import partial
+from dataclasses import dataclass
+from functools import cache, partial
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
-from hpctrain.arrays.global_generators import Stateful, global_generators, seed_generator
+from hpctrain.arrays.global_generators import Stateful
 from hpctrain.base.formatting import listed
 from hpctrain.checkpoint.node_memory import UnreadableSnapshotError
 from hpctrain.checkpoint.publish import not_finite_error
@@ -37,6 +38,51 @@ LOOP = "hpctrain_loop"
 """The name under which the position of a script is tracked."""
 
 _GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
+_METRICS = "metrics."  # before the name of an object, for the torchmetrics metrics in it
+
+
+@dataclass(frozen=True)
+class SavedGenerators:
+    """The global generators in a checkpoint.
+
+    Attributes:
+        facts: see `TrackedGenerators.collect`; earlier releases wrote none.
+        entries: by the names of the generators.
+        has_same_size: whether it was written by as many ranks as the run has now.
+        read: returns the state of a generator on a rank.
+    """
+
+    facts: Mapping[str, Any] | None
+    entries: Mapping[str, Any]
+    has_same_size: bool
+    read: Callable[[str, int], Any]
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.entries
+
+    def differs(self, name: str) -> bool:
+        """Whether ranks had different states of this generator."""
+        return name in self and bool(self.entries[name]["is_own"])
+
+
+class TrackedGenerators(Protocol):
+    """The global generators of a script. All ranks call each method."""
+
+    def collect(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return facts for JSON that are the same on all ranks, and this rank's states of the generators in use."""
+
+    def restore(self, saved: SavedGenerators) -> None:
+        """Set the generators as they were at the checkpoint."""
+
+
+class TrackedMetrics(Protocol):
+    """The states of torchmetrics, which `state_dict()` leaves out."""
+
+    def state_of(self, thing: Any) -> dict[str, Any]:
+        """Return this rank's states of the metrics in an object; nothing if it has none."""
+
+    def load(self, thing: Any, read: Callable[[int], Mapping[str, Any]], size_before: int) -> None:
+        """`read` returns what `state_of` gave on a rank of the earlier start."""
 
 
 class TrackedState:
@@ -44,6 +90,8 @@ class TrackedState:
 
     Attributes:
         objects: by their names.
+        generators, metrics: the run sets them.
+        saved_generators: those of the checkpoint, until training goes on.
     """
 
     def __init__(self, world: Group, checkpoint: Checkpoint | None, note: Callable[[str], None]) -> None:
@@ -60,8 +108,9 @@ class TrackedState:
         self._size_before: int = before.get("world_size", world.size)
         self.objects: dict[str, Any] = {}
         self._models: dict[str, TrackedModel] = {}
-        self._at_start = {name: _digest(encode(one.get(), name)) for name, one in global_generators().items()}
-        self._generators: dict[str, Any] = {}  # their states in the checkpoint
+        self.generators: TrackedGenerators | None = None
+        self.metrics: TrackedMetrics | None = None
+        self.saved_generators = self._generators_in(checkpoint, before.get("draws")) if checkpoint else None
         self._not_finite: dict[str, set[str]] = {}  # of each object that is not distributed, when it was tracked
         self._as_tracked: dict[str, NestedObjects] = {}
         self._as_loaded: dict[str, tuple[bytes, NestedObjects]] = {}  # with the digest of the state
@@ -118,6 +167,12 @@ class TrackedState:
     def _load(self, name: str, *, may_differ: bool) -> None:
         if self._checkpoint is None:
             return
+        self._load_state(self._checkpoint, name, may_differ=may_differ)
+        if self.metrics and _METRICS + name in self._saved and name not in self._load_errors:
+            read = partial(self._read, self._checkpoint, _METRICS + name)
+            self._ranks.each(partial(self.metrics.load, self.objects[name], read, self._size_before))
+
+    def _load_state(self, checkpoint: Checkpoint, name: str, *, may_differ: bool) -> None:
         if name in self._as_loaded:
             digest, _ = self._as_loaded[name]
             if all(self._ranks.collect(lambda: self._digest_of(name) == digest)):
@@ -125,7 +180,7 @@ class TrackedState:
             self._note(f"{name} is loaded again, because the script has changed it on its way to the checkpoint")
         self._load_errors.pop(name, None)
         try:
-            self._ranks.each(partial(self._restore, self._checkpoint, name))
+            self._ranks.each(partial(self._restore, checkpoint, name))
         except ModelError as error:
             if not may_differ:
                 raise
@@ -228,19 +283,16 @@ class TrackedState:
     def _read(self, checkpoint: Checkpoint, name: str, rank: int) -> Any:
         return decode(ArraysBelow(checkpoint, f"{_kind(rank, is_own=self._saved[name]['is_own'])}/{name}/").read)
 
+    def _generators_in(self, checkpoint: Checkpoint, facts: Mapping[str, Any] | None) -> SavedGenerators:
+        names = [name.removeprefix(_GENERATOR) for name in self._saved if name.startswith(_GENERATOR)]
+        entries = {name: self._saved[_GENERATOR + name] for name in names}
+        read = cache(lambda name, rank: self._read(checkpoint, _GENERATOR + name, rank))
+        return SavedGenerators(facts, entries, self._size_before == self._world.size, read)
+
     def restore_generators(self) -> None:
-        """Set the global generators as they were at the checkpoint. A rank that did not exist gets a new seed."""
-        rank = self._world.rank
-        for name, generator in global_generators().items():
-            entry = self._saved.get(_GENERATOR + name)
-            if self._checkpoint is None or entry is None:
-                continue
-            if entry["is_own"] and rank >= self._size_before:
-                seed_generator(name, hash((self._checkpoint.step, rank)) % 2**63)
-                continue
-            if name not in self._generators:
-                self._generators[name] = self._read(self._checkpoint, _GENERATOR + name, rank)
-            generator.set(self._generators[name])
+        """Set the global generators as they were at the checkpoint, unless training has gone on."""
+        if self.generators and self.saved_generators:
+            self.generators.restore(self.saved_generators)
 
     def end_restoring(self) -> None:
         """Training goes on: raise ModelError if some state would be lost."""
@@ -249,13 +301,13 @@ class TrackedState:
             raise ModelError(
                 f"{listed(late)} was tracked before it was distributed: call run.track() after distribute()"
             )
-        missing = [name for name in self._saved if name not in self.objects and not name.startswith(_GENERATOR)]
+        missing = [name for name in self._saved if name not in self.objects and "." not in name]
         if self._checkpoint and missing:
             raise ModelError(
                 f"the checkpoint {self._checkpoint.path} has the state of {listed(missing)}: pass all of it to "
                 "run.track() before the first step, or start again in another directory"
             )
-        self._checkpoint, self._generators = None, {}
+        self._checkpoint = self.saved_generators = None
         self._as_loaded.clear()
 
     def collect(self, *, with_generators: bool) -> tuple[dict[str, Any], Snapshots]:
@@ -274,28 +326,38 @@ class TrackedState:
                     entries[name] |= {"prefix": state.prefix, "layout": state.layout()}
                     in_parallel.append(state)
                     sources[name] = model.options()
-        if with_generators:
-            sources |= {_GENERATOR + name: generator for name, generator in global_generators().items()}
+        entry = {"format": FORMAT, "world_size": self._world.size, "objects": entries}
+        further = self._metric_states()
+        if with_generators and self.generators:
+            entry["draws"], states = self.generators.collect()
+            further |= {_GENERATOR + name: state for name, state in states.items()}
+
+        def encode_all() -> dict[str, Arrays]:
+            encoded = {name: encode(source.get(), name) for name, source in sources.items()}
+            return encoded | {name: encode(state, name) for name, state in further.items()}
+
         try:
-            trees = self._ranks.each(lambda: {name: encode(source.get(), name) for name, source in sources.items()})
+            trees = self._ranks.each(encode_all)
         except ModelError as error:
             raise CheckpointError(f"no checkpoint is written: {error}") from None
         digests = {name: _digest(arrays) for name, arrays in trees.items()}
-        unused = {
-            _GENERATOR + name for name, digest in self._at_start.items() if digests.get(_GENERATOR + name) == digest
-        }
-        of_all = self._ranks.gather((digests, unused))
+        of_all = self._ranks.gather(digests)
         for name in [*trees]:
-            if all(name in unchanged for _, unchanged in of_all) or any(name not in own for own, _ in of_all):
+            if any(name not in of_rank for of_rank in of_all):
                 del trees[name]
             else:
-                entries.setdefault(name, {})["is_own"] = any(own[name] != digests[name] for own, _ in of_all)
+                entries.setdefault(name, {})["is_own"] = any(of_rank[name] != digests[name] for of_rank in of_all)
         unreplaced = {name: nested.unreplaced() for name, nested in self._as_tracked.items() if name in entries}
         for name, paths in self._ranks.once(lambda: unreplaced).items():
             if paths:
                 entries[name]["unreplaced"] = paths
-        entry = {"format": FORMAT, "world_size": self._world.size, "objects": entries}
         return entry, self._snapshots(in_parallel, trees, entries)
+
+    def _metric_states(self) -> dict[str, Any]:
+        if self.metrics is None:
+            return {}
+        states = {_METRICS + name: self.metrics.state_of(thing) for name, thing in self.objects.items()}
+        return {name: state for name, state in states.items() if state}
 
     def _snapshots(
         self, models: list[ModelState], trees: Mapping[str, Arrays], entries: Mapping[str, Any]

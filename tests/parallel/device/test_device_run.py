@@ -115,3 +115,17 @@ def test_deferred_weights_cannot_change_their_dtype_on_the_way(group, device):
     model = hpctrain.deferred_init(wide_model).to(device, torch.float64)
     with pytest.raises(ModelError, match="change their dtype in the function"):
         hpctrain.distribute(model, torch.optim.Adam(model.parameters()), group=group)
+
+
+@pytest.mark.slow
+def test_replicas_draw_differently_on_their_gpus_and_gather_there(emulator, group, folder):
+    torch.manual_seed(0)
+    with hpctrain.Run("script", *QUIET, dir=folder) as run:
+        for _ in run.epochs(1):
+            for batch in run.loader(range(8), 8):
+                noise = torch.rand(len(batch), device=run.device, requires_grad=True)
+                whole = run.gather(noise)
+                whole.sum().backward()
+    assert whole.device == run.device
+    assert len({*whole.tolist()}) == 8
+    assert noise.grad.tolist() == [group.size] * len(noise)

@@ -61,7 +61,10 @@ class Script:
     def train(self, after_update=lambda: None):
         for batch in self.batches():
             self.optimizer.zero_grad()
-            self.run.mean((self.model(batch) - torch.rand(())) ** 2).backward()
+            shift = torch.rand(())
+            if not self.is_plain:
+                self.run.world.broadcast(shift)  # only the first replica draws what one process draws
+            self.run.mean((self.model(batch) - shift) ** 2).backward()
             self.optimizer.step()
             after_update()
             if self.stops:

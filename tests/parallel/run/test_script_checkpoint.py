@@ -58,10 +58,11 @@ def script(folder, *settings):
 
 
 @pytest.mark.most_ranks(2)
-def test_the_stored_checkpoint_of_a_script_is_continued(group, folder):
+def test_the_stored_checkpoint_of_a_script_is_continued(group, on_ranks, folder):
     if group.rank == 0:
         shutil.copytree(STORED, folder / "stored" / "checkpoints")
     group.barrier()
     first_step, *continued = script(folder / "stored")
     assert first_step == 4
-    torch.testing.assert_close(continued, [*script(folder / "whole")[1:]], rtol=1e-12, atol=0)
+    for _ in on_ranks(1):  # the ranks of the stored run go on drawing alike; those of a new one would not
+        torch.testing.assert_close(continued, [*script(folder / "whole")[1:]], rtol=1e-12, atol=0)

@@ -1,0 +1,57 @@
+"""`LogComparison`: warns if ranks have passed different values to `run.log`, which records those of rank 0.
+
+Any rank may call `run.log` alone, so the values are kept until all ranks meet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import isclose, isnan
+
+from hpctrain.run.run_state import RunState
+
+_MOST_STEPS = 8  # that are kept for each name: the first ones, and the last
+_ROUNDING = 1e-5
+
+
+class LogComparison:
+    """It warns once for each name."""
+
+    def __init__(self, run: RunState) -> None:
+        self._run = run
+        self._logged: dict[str, dict[int, tuple[int, float]]] = {}  # by name and step: the calls, and the last value
+        self._warned: set[str] = set()
+
+    def add(self, values: Mapping[str, float]) -> None:
+        """Keep the values of a call. Any rank."""
+        step = self._run.num_steps
+        for name, value in values.items():
+            by_step = self._logged.setdefault(name, {})
+            num_calls, _ = by_step.pop(step, (0, value))
+            if len(by_step) == _MOST_STEPS:
+                by_step.popitem()
+            by_step[step] = num_calls + 1, value
+
+    def compare(self) -> None:
+        """Compare what was logged since the last call. All ranks."""
+        world = self._run.world
+        of_first = world.comm.gather_objects({} if world.rank else self._logged)[0]
+        differences = {}
+        for name in of_first.keys() - self._warned:
+            for step, (num_calls, value) in self._logged.get(name, {}).items():
+                calls_of_first, recorded = of_first[name].get(step, (0, value))
+                is_same = isclose(value, recorded, rel_tol=_ROUNDING) or (isnan(value) and isnan(recorded))
+                if num_calls == calls_of_first and not is_same:
+                    differences[name] = f"at step {step}, {recorded:.6g} on rank 0 and {value:.6g} on rank {world.rank}"
+        self._logged = {}
+        if not of_first:
+            return
+        for of_rank in world.comm.gather_objects(differences):
+            for name in sorted(of_rank.keys() - self._warned):
+                self._warned.add(name)
+                if world.rank == 0:
+                    self._run.warn(
+                        f"run.log() got different values of {name} {of_rank[name]}, and records that of rank 0: "
+                        "combine the samples of all ranks with run.mean(), run.sum() or run.gather(), or log it only "
+                        "on rank 0"
+                    )
