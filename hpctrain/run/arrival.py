@@ -25,12 +25,18 @@ class LoopArrival:
     """All ranks call each method."""
 
     def __init__(
-        self, tracked: TrackedState, position: LoopPosition, passes: PassLog, note: Callable[[str], None]
+        self,
+        tracked: TrackedState,
+        position: LoopPosition,
+        passes: PassLog,
+        note: Callable[[str], None],
+        load_sources: Callable[[], None],
     ) -> None:
         self._tracked = tracked
         self._position = position
         self._passes = passes
         self._note = note
+        self._load_sources = load_sources
         self._edits = SetUpEdits(tracked, note)
         self._calls: Counter[str] = Counter()
         self._landmark = _BEGINNING
@@ -75,6 +81,7 @@ class LoopArrival:
         self._tracked.add(objects, loads_known=self.is_pending, may_differ=may_differ and not is_there)
         if self.is_pending:
             self._edits.note_loaded(objects)
+        if self._target and self._target[0] == "unknown":  # otherwise the set-up draws what it drew at first
             self._tracked.restore_generators()
         if is_there:
             self._load(left_out=objects)
@@ -196,6 +203,7 @@ class LoopArrival:
     def _load(self, left_out: Collection[str] = (), *, may_differ: bool = False) -> None:
         with self._edits.keeping_new_values():
             self._tracked.load_again(left_out, may_differ=may_differ)
+        self._load_sources()
         self._tracked.restore_generators()
 
     def _note_skipped(self) -> None:

@@ -20,17 +20,19 @@ class RunLoader:
     """Yields this rank's part of each global batch; see `Run.loader`.
 
     Attributes:
-        dataset, batch_size: as they were given.
+        dataset, batch_size, sampler, batch_sampler: as they were given.
         index: the number of the current batch in its pass, from 0. Unlike `enumerate` it is right in a continued run.
         global_size: the number of samples of all ranks in the current batch.
         is_last: whether the current batch is the last of its pass.
         is_filler: whether the current batch has only a sample of another rank, because none is left for this one.
     """
 
-    def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int) -> None:
+    def __init__(self, loop: ScriptLoop, source: BatchSource, dataset: Any, batch_size: int | None) -> None:
         self._loop = loop
         self.source = replace(source, order=loop.position.order) if isinstance(source, IndexedSource) else source
         self.dataset, self.batch_size = dataset, batch_size
+        self.sampler = getattr(source, "sampler", None)
+        self.batch_sampler = getattr(source, "batch_sampler", None)
         self._name = loop.passes.name_loader(source.description)
         self.feed: Feed | None = None  # of the current batch
         self.index, self.global_size, self.is_last, self._is_filler = -1, 0, False, False
@@ -70,12 +72,17 @@ class RunLoader:
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
                     self.global_size, self.feed = batch.global_size, current.feed
                     self._is_filler, before, num_steps = not batch.num_samples, traffic.seconds, loop.run.num_steps
+                    loop.draws.begin_batch(current)
+                    if loop.run.observer:
+                        loop.run.observer.on_batch(batch.data, batch.num_samples)
                     with loop.served.serving(current):
                         yield batch.data
-                    if loop.run.num_steps != num_steps:  # so all ranks are here
+                    if loop.run.num_steps != num_steps and current.feed.is_shared:
                         loop.end_batch(current)
                     is_alone = is_alone is not False and traffic.seconds == before
+            loop.draws.end_pass(current, is_together=current.is_open and current.feed.is_shared)
         finally:
+            loop.draws.end_pass(current, is_together=False)
             is_used = current.has_steps or (current.batch and current.batch.is_last)
             if hasattr(self.source, "ended") and current.is_open and is_used:
                 self.source.ended = current.state

@@ -41,7 +41,6 @@ from hpctrain.run.gpu import use_gpu
 from hpctrain.run.loader import RunLoader
 from hpctrain.run.loading.batch_source import LoadedBatch
 from hpctrain.run.loading.source_choice import batch_source
-from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.logged_values import as_scalars
 from hpctrain.run.metric_objects import MetricObjects
 from hpctrain.run.replica_place import ReplicaPlace
@@ -276,7 +275,6 @@ class Run(RunState):
         self._place = ReplicaPlace(self.world, self._loop.synchronizers)
         self.tracked.generators = self._loop.draws = ScriptDraws(self, self._place)
         self.at_end(self._loop.draws.close)
-        self._loop.logged_values = LogComparison(self)
         self.reports.describe(script_record(self.settings.tables(), sys.argv))
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
@@ -338,9 +336,12 @@ class Run(RunState):
     def loader(
         self,
         dataset: Any,
-        batch_size: int,
+        batch_size: int | None = None,
         shuffle: bool | None = None,
         *,
+        sampler: Any = None,
+        batch_sampler: Any = None,
+        cost: Any = None,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         drop_last: bool = False,
         divided: bool = False,
@@ -351,11 +352,13 @@ class Run(RunState):
         `options`: those of torch's DataLoader for its workers, such as `num_workers`. If a batch has no sample for this
         rank, it gets a filler, to which `mean`, `sum` and `forward_backward` give no weight. A map-style data set is
         shuffled by default. `divided`: an IterableDataset gives each replica other samples, see `stream_part`.
+        `sampler` and `batch_sampler` are those of one process, and `cost` balances the ranks: see docs/samplers.md.
         """
         loop = self._script_loop("loader")
         self.metric_objects.watch()
         loop.draws.compare_seeds()
         common: dict[str, Any] = {"seed": self.seed, "world": self.world, "note": loop.note_once, "divided": divided}
+        common.update(sampler=sampler, batch_sampler=batch_sampler, cost=cost, is_private=bool(loop.private))
         source = batch_source(
             dataset, batch_size, shuffle=shuffle, drop_last=drop_last, collate=collate_fn, **common, **options
         )
@@ -367,7 +370,7 @@ class Run(RunState):
         if loop.private:
             source = loop.private.source(source, dataset)
         if all(source.description != known.description for known, _, _ in loop.sources):
-            loop.sources.append((source, dataset, batch_size))
+            loop.sources.append((source, dataset, batch_size or 0))
         loop.add_source(source)
         return RunLoader(loop, source, dataset, batch_size)
 
@@ -466,7 +469,7 @@ class Run(RunState):
             raise ModelError(f"run.step() got {len(values)} values, and takes {MOST_VALUES}: pass others to run.log()")
         loop = self._script_loop("step")
         if not self.num_steps:
-            loop.draws.before_first_step(has_pass=bool(loop.position.open_passes))
+            loop.draws.before_first_step(has_pass=bool(loop.passes.open_passes))
         loop.step(self._read("run.step()", values))
 
     def _read(self, caller: str, values: Mapping[str, Any]) -> dict[str, float]:

@@ -21,12 +21,14 @@ from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.arrival import LoopArrival
+from hpctrain.run.draws.script_draws import ScriptDraws
 from hpctrain.run.following.pass_log import PassLog
 from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
-from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas
+from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas, other_batches_error
+from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 MOST_VALUES = 60
 """In one call of `run.step`."""
 
+_MOST_SAMPLERS = 64  # that are saved; each keeps its data set in memory
 _PLACES = [*map(str, range(MOST_VALUES))]  # a vote has the same length whatever a rank passes
 
 
@@ -70,6 +73,7 @@ class ScriptLoop:
         is_over: whether the run has made its last step, because of its step limit or `run.stop()`.
     """
 
+    draws: ScriptDraws  # the run sets it, once it has chosen the device
     saves_generators = True
     advice = "Try a smaller learning rate, or clip the gradients"
 
@@ -79,7 +83,8 @@ class ScriptLoop:
         self.stack = ScriptStack()
         self.passes = PassLog(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.synchronizers, run.warn)
-        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once)
+        self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
+        self.logged_values = LogComparison(run)
         self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = False
@@ -94,7 +99,7 @@ class ScriptLoop:
         self._steps_per_epoch = 0
         self._summed_epoch: tuple[int, int] = (0, 0)
         self._has_all_models = True
-        self._streams: list[Any] = []  # the sources of those whose loaders were made before the first step
+        self._streams: list[Any] = []  # the sources with a state, whose loaders a resumed script makes again
         self._stream_ends: list[Any] = []  # their states between passes in the checkpoint
         self._notes: set[str] = set()
         self._logged: tuple[float, int, bool] | None = None  # see `note_results`
@@ -245,10 +250,21 @@ class ScriptLoop:
             self.run.startup.end("model")
 
     def add_source(self, source: BatchSource) -> None:
-        """A stream begins each pass in the state that the last has left, so checkpoints hold that too."""
-        if hasattr(source, "ended") and not (self._has_stepped or self.position.is_inside):
+        """A stream or a sampler begins each pass in the state that the last has left, so checkpoints hold that too."""
+        if not hasattr(source, "ended") or self.position.is_inside:
+            return
+        is_between_loops = not (self.position.steps_loop or self.passes.is_in_pass() or self.stack.rounds())
+        is_sampler = hasattr(source, "sampler")
+        if (is_between_loops and len(self._streams) < _MOST_SAMPLERS) if is_sampler else not self._has_stepped:
             source.ended = next(iter(self._stream_ends[len(self._streams) :]), None)
             self._streams.append(source)
+
+    def _load_sources(self) -> None:
+        """On its way to the checkpoint the script may have drawn from them, such as a first batch to look at."""
+        in_use = {one.source for one in self.passes.active if one.has_steps and one.batch}
+        for source, state in zip(self._streams, self._stream_ends, strict=False):
+            if source.description not in in_use:
+                source.ended = state
 
     def note_once(self, message: str) -> None:
         """Of a loader, which may be made in every epoch."""
@@ -275,8 +291,6 @@ class ScriptLoop:
 
     def end_batch(self, current: LoaderPass) -> None:
         """The script asks for the next one, and has made a step since it got the last."""
-        if current.feed.is_in_thread:
-            return
         self._keep_best("batch")
         if self._places.is_waiting and self._may_save:
             self._save_or_stop("batch")
@@ -298,6 +312,7 @@ class ScriptLoop:
         self._check_restored()
         self.arrival.end_step()
         is_first_of_section = not self.passes.has_stepped
+        read = [one for one in self.passes.active if one.feed.num_read and not one.feed.is_in_thread]
         used = self.passes.end_step(run.num_steps + 1)
         self._places.after_step(sum(seconds.values()), is_first_of_section=is_first_of_section)
         samples = sum(part.num_samples for part in used.values())
@@ -307,7 +322,7 @@ class ScriptLoop:
             own = 1
         if is_first := not self._has_stepped:
             self._first_step(used)
-        means = self._vote(values, own if samples else 1)
+        means = self._vote(values, own if samples else 1, read)
         if is_first:
             run.timer.restart()  # rank 0 has started the reporters, and the others have waited for that
         run.num_steps += 1
@@ -391,19 +406,27 @@ class ScriptLoop:
             self._steps_per_epoch = ceil(passes[0].length / max(used[passes[0]].num_batches, 1))
         self._reports.begin(self.info())
 
-    def _vote(self, values: Mapping[str, float], weight: int) -> dict[str, float]:
+    def _vote(self, values: Mapping[str, float], weight: int, read: Sequence[LoaderPass] = ()) -> dict[str, float]:
         """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
         run, names = self.run, sorted(values)
         checksum = crc32(" ".join(names).encode())
         totals = dict.fromkeys(_PLACES, 0.0)
         if weight:
             totals.update(zip(_PLACES, (values[name] * weight for name in names), strict=False))
-        agreed = agree(self._all_ranks, MetricSums({**totals, "names": checksum}, weight), self._step_end.votes())
+        drawn = sum(one.batch.checksum for one in read if one.batch)
+        totals.update(names=checksum, drawn=drawn, passes=len(read), squares=len(read) ** 2)
+        agreed = agree(self._all_ranks, MetricSums(totals, weight), self._step_end.votes())
         if agreed.sums.metrics["names"] != checksum * run.world.size:
             raise ModelError(
                 f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
                 "names on all ranks, or use run.log() for what only rank 0 has"
             )
+        sums = agreed.sums.metrics
+        if sums["passes"] ** 2 == sums["squares"] * run.world.size:  # no rank has read from a loader alone
+            if sums["drawn"] != drawn * run.world.size:
+                raise other_batches_error("the sampler")
+            for one in read:
+                one.feed.is_shared = True
         self._step_end.accept(agreed.votes)
         self.is_over = self.is_over or agreed.votes.end
         means = dict(zip(names, agreed.sums.means().values(), strict=False))
@@ -457,6 +480,7 @@ class ScriptLoop:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()
+        self.logged_values.compare()
         strategy = next((one.strategy for one in self.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
 

@@ -19,7 +19,6 @@ from hpctrain.arrays.freed_memory import returning_freed_memory
 from hpctrain.comm.available_memory import free_memory, left_by_ulimit
 from hpctrain.errors import HpctrainError, ModelError
 from hpctrain.parallel.checks.torch_same_samples import SampleCheck
-from hpctrain.parallel.checks.torch_stage_pairs import PairCheck
 from hpctrain.parallel.divisible import Stage
 from hpctrain.parallel.meetings import Meetings
 from hpctrain.parallel.passes.torch_weight_gradients import WeightGradients
@@ -72,7 +71,6 @@ class LoopStage:
         """Set the other ranks. `was_whole`: whether all weights had memory before `distribute`."""
         self._world, self._stages, self._meetings = plan.world, plan.axes["pipeline"], meetings
         self._was_whole, self._last = was_whole, plan.placement.num_chunks - 1
-        self.pairs = PairCheck(has_loss=self._last in self.chunks)
         if self._last in self.chunks:
             self.kept = EarlierActivations(self.module, self.chunks[self._last], meetings.refuse)
         for tensor in chain(self.module.parameters(), self.module.buffers()):

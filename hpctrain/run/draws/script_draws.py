@@ -36,7 +36,7 @@ class ScriptDraws:
         self._at_start = _checksums()
         self._common_seed: int | None = None  # torch's, if all ranks had the same when they last compared
         self._keeps_common_seed = False  # in a run that an earlier release has begun
-        self._is_in_loop = False
+        self._is_in_loop = self._has_noted = False
         self._has_bare_loop = False  # whether the script makes its steps outside of the run's loops
         self._pass: object = None  # of a loader, which has opened branches
         self._open_at_checkpoint: list[str] = []
@@ -147,6 +147,13 @@ class ScriptDraws:
             self._branches.close_together(names)
         else:
             self._branches.close_alone(names, of_run)
+        branch = self._branches.closed.get("torch")
+        if "torch" in names and "torch" not in of_run and branch and branch.is_used and not self._has_noted:
+            self._has_noted = True
+            self._run.note(
+                "all ranks gave torch one seed, but in loops over run.loader each replica draws its own numbers: for "
+                "a choice that all must share, track a torch.Generator"
+            )
         if "torch" in names:
             self._common_seed = torch_seed()
         if not (self._is_in_loop or with_loop) or {*names} & {*of_run}:

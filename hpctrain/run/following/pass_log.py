@@ -86,7 +86,7 @@ class PassLog:
                 if one in entries and one.feed.drives:
                     entries[one].loads = "all"
                     break
-                if one in entries:
+                if one in entries and one.feed.is_shared:
                     entries[one].loads = "generators"
         return [*entries.values(), *(saved for saved in self._pending.passes if saved not in self._taken)]
 
@@ -159,9 +159,12 @@ class PassLog:
         line = current.call.innermost
         is_endless = _is_retry() or any(one.is_in_iterator and one.around for one in current.call.lines)
         for previous in reversed(self._just_ended):
-            is_by_hand = line.callee == "iter" and not previous.feed.headers
-            is_training = previous.has_steps or previous.feed.caller == current.feed.caller or not previous.feed.headers
-            if previous.is_over_same_loader(current) and is_training and (is_endless or is_by_hand):
+            before = previous.call.innermost
+            is_in_loop = before.site != line.site or self.step_loops & {*current.call.around}
+            is_renewed = before.callee == line.callee == "iter" and (
+                is_endless or (is_in_loop and not previous.feed.drives)
+            )
+            if previous.is_over_same_loader(current) and (is_renewed or (is_endless and before.site == line.site)):
                 return previous
         return None
 
@@ -183,6 +186,7 @@ class PassLog:
         current.has_steps, current.is_open, current.last_step = saved.has_steps, saved.is_open, saved.last_step
         feed = current.feed
         feed.sites = [site for site in saved.sites if site.exists()]
+        feed.is_shared = saved.is_shared
         feed.next_keys = [*saved.next_keys]
         feed.ends_with_epoch = saved.ends_with_epoch
         feed.drives = saved.drives and not saved.is_open
@@ -225,7 +229,8 @@ class PassLog:
     def _undo_look(self, current: LoaderPass) -> None:
         """An edited script may look at one batch before it trains."""
         for saved, taker in self._taken.items():
-            if taker is current and not current.feed.headers and saved not in self._pending.passes:
+            is_look = not (current.feed.headers or current.call.innermost.site in saved.sites)
+            if taker is current and is_look and saved not in self._pending.passes:
                 self._pending.passes.append(saved)
 
     def _deactivate(self, current: LoaderPass) -> None:

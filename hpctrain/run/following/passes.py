@@ -30,6 +30,7 @@ class Feed:
         section, caller, sites, next_keys: see `SavedPass`.
         headers: the loops that get their items from it.
         drives: whether one of those makes steps.
+        is_shared: whether a step has shown that all ranks read it.
         epoch: in which it was last read, with the phase.
         ends_with_epoch: whether each epoch has a new one; None until the next epoch shows that.
         marks: for its last batches the pass, and what that was before: its number of batches, and its state.
@@ -45,6 +46,7 @@ class Feed:
     next_keys: list[int] = field(default_factory=list)
     headers: set[SourceLoop] = field(default_factory=set)
     drives: bool = False
+    is_shared: bool = False
     epoch: tuple[int, int] | None = None
     ends_with_epoch: bool | None = None
     ahead: ReadAhead = field(default_factory=ReadAhead)
@@ -139,6 +141,7 @@ class LoaderPass:
             rounds=self.rounds,
             last_step=self.last_step,
             drives=feed.drives,
+            is_shared=feed.is_shared,
             ends_with_epoch=feed.ends_with_epoch,
             next_keys=[*feed.next_keys],
         )

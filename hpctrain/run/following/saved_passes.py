@@ -29,6 +29,7 @@ class SavedPass:
         rounds: see `ScriptStack.rounds`.
         last_step: the last one that read from it.
         drives: whether a loop over it makes steps.
+        is_shared: whether all ranks read it.
         ends_with_epoch: whether each epoch has a new iterator, if that is known.
         next_keys: of the passes after it that were begun by reading ahead.
         loads: what is loaded again when the script comes to it.
@@ -47,6 +48,7 @@ class SavedPass:
     rounds: str = ""
     last_step: int = 0
     drives: bool = True
+    is_shared: bool = True
     ends_with_epoch: bool | None = None
     next_keys: list[int] = field(default_factory=list)
     loads: Literal["all", "generators", "nothing"] = "nothing"

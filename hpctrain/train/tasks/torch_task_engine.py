@@ -19,6 +19,7 @@ from hpctrain.arrays.nest import map_arrays
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.passes.torch_passes import TorchPass
@@ -170,10 +171,13 @@ class TaskEngine(LoopChunks):
             self._seed_numpy_and_python(batch.epoch, int(batch.ids[0]), 1, chunk_key)
             return super().forward(batch, chunk, inputs)
         self._current = self._draws_of_pass(batch)
-        with torch.enable_grad() if self._has_step else nullcontext():
+        with torch.enable_grad() if self._has_step else nullcontext(), self._counted(batch):
             made = super().forward(batch, chunk, inputs)
         self._seeded[id(made)] = self._current
         return made
+
+    def _counted(self, batch: Batch) -> CountedSamples:
+        return CountedSamples(count=not batch.is_placeholder and self._synchronizer.plan.axes["tensor"].rank == 0)
 
     def _key_dropout(self, batch: Batch, ids: torch.Tensor) -> None:
         for dropout in () if self._stage else self._dropouts:
@@ -207,7 +211,7 @@ class TaskEngine(LoopChunks):
             return [0.0] * len(self.metrics)
         data = batch.collated if own == slice(0, len(batch)) else self._some_samples(batch, own)
         self._seed_generators(batch, 2)
-        with self._in_loss():
+        with self._in_loss(), self._counted(batch):
             loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
         forward_pass.result = loss
         return loss.detach(), *others

@@ -18,6 +18,7 @@ from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
@@ -93,6 +94,7 @@ def try_out(task: Task, module: torch.nn.Module, example: Any) -> LossTerms:
         returning_freed_memory(),
         standing_in(module),
         dense,
+        CountedSamples(count=False),
         evaluation_mode(module),
         torch.set_grad_enabled(has_step),
     ):

@@ -27,6 +27,7 @@ from hpctrain.nn.loss import Loss
 from hpctrain.nn.without_communication import Note
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, Stage
+from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
 from hpctrain.parallel.memory import why_not_sharded
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
@@ -91,7 +92,7 @@ def task_workload_alone(job: Job) -> AbstractContextManager[TaskWorkload]:
 @contextmanager
 def trial_task(task: Task) -> Iterator[Task]:
     """Context with a copy of the task. Afterwards its state and the buffers of its modules are as before."""
-    with ExitStack() as undo:
+    with ExitStack() as undo, CountedSamples(count=False):
         own: Any = task
         if hasattr(own, "state_dict") and hasattr(own, "load_state_dict"):
             undo.callback(own.load_state_dict, deepcopy(own.state_dict()))

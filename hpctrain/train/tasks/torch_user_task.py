@@ -57,6 +57,7 @@ class UserTask:
         create = partial(create_task, job, self._ranks, saved, is_resumed=run.checkpoint is not None)
         self._task = self._ranks.each(lambda: task or seeded(run.seed, create))
         self._ranks.each(lambda: check_methods(self._task, job))
+        run.metric_objects.watch()  # the module of the task may have imported torchmetrics
 
     def open_data(self, job: Job, mesh: Mesh) -> TaskData:
         """They do not depend on the mesh."""

@@ -255,6 +255,8 @@ def compose(draw, names):
         set_up = draw.choice(SET_UPS[:3] if name == "while" else SET_UPS)
         new = draw.choice(["pass", "s.new_model()", "a, b = s.loaders()"])
         parts += [new, set_up, "end += 8", LOOPS[name].format(**wrapped)]
+        if name == "while":  # the run does not see this loop end, and so not whether its iterator goes on
+            parts.append("a, b = s.loaders()")
     return "\n".join(parts)
 
 
@@ -264,6 +266,7 @@ def as_function(tmp_path, monkeypatch):
 
     def load(body):
         path = tmp_path / "composed.py"
+        print(body)
         path.write_text(f"def main(run, s):\n{indent(body, '    ')}\n    return s.result()\n")
         spec = spec_from_file_location("composed", path)
         module = module_from_spec(spec)
@@ -331,7 +334,10 @@ for fold in range(s.state.setdefault("fold", 0), 3):
         ("for _ in range(4):\n    s.train(next(batches))", "composed.py:4 would begin again"),
         ("for batch in islice(batches, 4):\n    s.train(batch)", "composed.py:4 would count its batches from 0"),
         ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
-        ("for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))", "composed.py:5 would begin again"),
+        (
+            "for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))",
+            "composed.py:5 would begin again",
+        ),
     ],
 )
 def test_what_cannot_resume_says_so_at_its_first_save(group, folder, as_function, capfd, monkeypatch, loop, message):
