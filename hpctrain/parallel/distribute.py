@@ -25,8 +25,10 @@ from hpctrain.parallel.local_parts import (
     whole_module,
     with_all_stages,
 )
-from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights, why_not_sharded
+from hpctrain.parallel.memory import is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.nn_user_model import NnLoopModel
+from hpctrain.parallel.optimizers.divisions import check_shards, check_stages, why_not_divided
+from hpctrain.parallel.optimizers.replicas_only import refuse_required_closures, refuse_wrappers
 from hpctrain.parallel.parallelize import parallelize
 from hpctrain.parallel.placements import LayerPlacement, as_placements, own_placements
 from hpctrain.parallel.plan import Plan
@@ -70,7 +72,7 @@ def distribute(
 
     Args:
         model: a torch module, or a model of `hpctrain.nn`.
-        optimizer: any torch optimizer of its parameters that needs no closure, or one of `hpctrain.optim`. For a torch
+        optimizer: any torch optimizer of its parameters, or one of `hpctrain.optim`. For a torch
             module it may be a list of all optimizers that will make steps, for different parameters or the same ones.
         strategy: a value of the setting `parallel.strategy`; "auto": all_reduce; or a `Plan`.
         group: the ranks; default: those of `hpctrain.init()`.
@@ -108,7 +110,7 @@ def distribute(
     `hpctrain.uneven`.
 
     Raises subclasses of InputError for invalid settings, and ModelError for what cannot be distributed: a model or an
-    optimizer of an unknown library, an optimizer of other parameters, one that needs a closure or sparse gradients, and
+    optimizer of an unknown library, an optimizer of other parameters, one that needs sparse gradients, and
     models, optimizers or settings that differ between ranks. All ranks then raise the same error, and model and
     optimizer are unchanged, except that a model that has failed the check with `example_inputs` has rank 0's weights.
     """
@@ -219,6 +221,12 @@ def distribute_with(
         require_features(mesh.axes, shards_weights=parallel.shard == "parameters", has_placements=bool(placed))
         module: Any = model
         check_optimizer_parts(module, one_or_more(optimizer), group, mesh)
+        if mesh.axes["pipeline"] > 1:  # before the model is cut: stages could come to different results
+            refuse_wrappers(one_or_more(optimizer))
+            refuse_required_closures(one_or_more(optimizer))
+            check_stages(model, optimizer, group, warn)
+            if parallel.shard != "none" and mesh.axes["data"] > 1:
+                check_shards(model, optimizer, parallel.shard)
         divisible = LoopModule(module, example_inputs, placements, one_or_more(optimizer), parallel, seed)
     else:
         divisible = NnLoopModel(model, placed, one_or_more(optimizer))
@@ -278,7 +286,7 @@ def _check_tensor(model: Any, optimizer: Any, degree: int, placements: Mapping[s
             'placements={"blocks.*.expansion": hpctrain.column(), "blocks.*.projection": hpctrain.row()}, '
             "example_inputs=(inputs[:2],))"
         )
-    if degree > 1 and (obstacle := why_not_sharded(model, optimizer)):
+    if degree > 1 and (obstacle := why_not_divided(model, optimizer, "tensor")):
         raise SettingsError(
             f"tensor={degree}: each rank updates its parts of matrices, and {obstacle}: use one that does, such as "
             "AdamW"

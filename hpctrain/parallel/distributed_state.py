@@ -104,6 +104,22 @@ class DistributedState:
             self._plan.world.comm.idle_barrier()
             self._synchronizer.note_new_weights("loads a state")
 
+    @contextmanager
+    def updating(self, number: int) -> Iterator[None]:
+        """Context in which a torch optimizer may change weights between steps, as it does in a step. All ranks."""
+        action = "optimizer.train() or eval()"
+        with self.gathering.left(), self.with_plain_layers(action):
+            self._take_in_weights()
+            with self._stored():
+                with cast("TorchState", self._trainable.state).updating(number):
+                    yield
+                    self._trainable.restore_weights()
+                    if self._tied.names:
+                        self._tied.copy_updated()
+                if not self._plan.weight_sync.has_replicas:
+                    self._plan.weight_sync.after_step()
+            self._synchronizer.note_new_weights(f"calls {action}")
+
     def _take_in_weights(self) -> None:
         self._trainable.take_in_weights()
         if self._plan.execution_mode.together and not self._plan.weight_sync.has_replicas:

@@ -141,17 +141,18 @@ def why_not_shared(model: Any, optimizer: Any) -> str:
         return f"they lie on {', '.join(sorted(devices))}"
     if types := {str(p.dtype) for p in trained} - {"torch.float32", "torch.float64"}:
         return f"sums of {', '.join(sorted(types))} need float32"
-    return why_not_sharded(model, optimizer)
+    return why_not_standard(model, optimizer)
 
 
-def why_not_sharded(model: Any, optimizer: Any) -> str:
-    """The reason why an optimizer, or one of several, cannot update parts of a parameter; empty if it can."""
+def is_standard(optimizer: Any) -> bool:
+    """Whether a torch optimizer is known by its class to update parts, with state that can live in flat arrays."""
+    known = {getattr(sys.modules["torch"].optim, name, None) for name in ELEMENT_BY_ELEMENT}
+    return type(optimizer) in known or hasattr(optimizer, "over_matrices")  # Muon, which gets whole matrices
+
+
+def why_not_standard(model: Any, optimizer: Any) -> str:
+    """The reason why the state of an optimizer, or of one of several, must stay with it; empty if it need not."""
     if not is_torch(model):
         return ""
-    known = {getattr(sys.modules["torch"].optim, name, None) for name in ELEMENT_BY_ELEMENT}
-    others = [
-        type(its).__qualname__
-        for its in one_or_more(optimizer)
-        if type(its) not in known and not hasattr(its, "over_matrices")  # Muon, which gets whole matrices
-    ]
+    others = [type(one).__qualname__ for one in one_or_more(optimizer) if not is_standard(one)]
     return f"the optimizer {others[0]} may not update every element independently" if others else ""

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from hpctrain.errors import ModelError
 from hpctrain.parallel.local_parts import whole_module
+from hpctrain.parallel.optimizers.replicas_only import with_wrapped
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support import patches
 
@@ -25,7 +26,7 @@ class DistributedModel:
     Attributes:
         synchronizer: exists as long as the model or one of its optimizers.
         names: of its parameters, by their `id`, with a reference to the parameter.
-        optimizers: those passed to `distribute`.
+        optimizers: those passed to `distribute`, and those that they wrap.
     """
 
     synchronizer: ref[Synchronizer]
@@ -60,7 +61,7 @@ def register(model: Any, optimizer: Any, synchronizer: Synchronizer) -> None:
     """Record that `synchronizer` trains `model`, and that only its optimizers may make steps."""
     names = {id(parameter): (ref(parameter), name) for name, parameter in model.named_parameters()}
     object.__setattr__(model, "_synchronizer", _Held(synchronizer))
-    _MODELS[model] = DistributedModel(ref(synchronizer), names, WeakSet(one_or_more(optimizer)))
+    _MODELS[model] = DistributedModel(ref(synchronizer), names, WeakSet(with_wrapped(one_or_more(optimizer))))
     if "torch" in sys.modules:
         patches.hook_optimizers(_check_known)
 

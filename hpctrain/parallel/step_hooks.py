@@ -12,11 +12,13 @@ from types import MethodType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hpctrain.errors import CommunicationError, ModelError
+from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import Bucket
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Closure = Callable[..., Any]
 
 
 class StepHooks:
@@ -28,6 +30,7 @@ class StepHooks:
     Hooks of the user run outside these two: what they change is used in the step, and they see the new weights.
 
     If the step of a subclass calls that of its base class, torch runs all hooks for both. Here only the first counts.
+    The same holds for the optimizers inside a wrapper, whose steps count as those of the wrapper.
     """
 
     def __init__(
@@ -35,9 +38,15 @@ class StepHooks:
         optimizer: Any,
         before: Callable[[], None],
         after: Callable[[bool], None],
-        around: Callable[[], AbstractContextManager[object]] = nullcontext,
+        around: Callable[[], AbstractContextManager[object]],
+        for_all_ranks: Callable[[Closure], Closure],
+        wrapped: Sequence[Any],
     ) -> None:
-        """`after` is called with whether the step has raised an exception. Both and the step run in `around()`."""
+        """`after` is called with whether the step has raised an exception. Both and the step run in `around()`.
+
+        `for_all_ranks` returns a closure that the optimizer may call in its step, or raises ModelError.
+        """
+        self._for_all_ranks = for_all_ranks
         self._around, self._entered = around, ExitStack()
         self._optimizer = optimizer
         self._before = before
@@ -47,6 +56,8 @@ class StepHooks:
         end = optimizer.register_step_post_hook(self._end)
         end.hooks_dict_ref().move_to_end(end.id, last=False)
         self._hooks = [begin, end]
+        for inner in wrapped:
+            self._hooks += [inner.register_step_pre_hook(self._begin), inner.register_step_post_hook(self._end)]
         step = optimizer.step
         self._own = vars(optimizer).get("step")  # a scheduler of torch may have set one
 
@@ -55,6 +66,8 @@ class StepHooks:
             if self._hooks:  # a scheduler's wrapper still calls this after `remove`
                 begin.hooks_dict_ref().move_to_end(begin.id)
             try:
+                if self._hooks and not self._depth and _has_closure(args, kwargs):
+                    return self._step_with_closure(step, *args, **kwargs)
                 return step(*args, **kwargs)
             except CommunicationError:
                 raise  # other ranks may have ended
@@ -68,14 +81,37 @@ class StepHooks:
 
         self._step = optimizer.step = MethodType(step_to_its_end, optimizer)
 
-    def _begin(self, _: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if any(map(callable, args[1:])) or kwargs.get("closure") is not None:
-            raise ModelError(
-                "optimizer.step(closure) cannot be distributed: the closure would compute gradients after they "
-                "were averaged. Call backward() yourself, and then step(), with an optimizer that does not need a "
-                "closure"
-            )
+    def is_in_step(self) -> bool:
+        """Whether the optimizer is making a step."""
+        return self._depth > 0
+
+    def _step_with_closure(self, step: Callable[..., Any], closure: Closure, *args: Any, **kwargs: Any) -> Any:
+        import torch
+
+        if is_standard(self._optimizer):  # it would call the closure once, before anything else
+            with torch.enable_grad():
+                loss = closure()
+            step()
+            return loss
+        common_closure = self._for_all_ranks(closure)
+
+        def evaluate(*args: Any, **kwargs: Any) -> Any:
+            loss = common_closure(*args, **kwargs)
+            self._before()  # the optimizer may update weights after each call
+            return loss
+
+        self._depth += 1
+        result = step(evaluate, *args, **kwargs)
+        self._end()
+        return result
+
+    def _begin(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if not self._depth:
+            if _has_closure(args[1:], kwargs):
+                raise ModelError(
+                    f"{type(optimizer).__qualname__}.step() got a closure that ranks cannot evaluate together: pass "
+                    "it to step() of the optimizer that distribute() got"
+                )
             self._entered.enter_context(self._around())
             self._before()
         self._depth += 1
@@ -91,10 +127,15 @@ class StepHooks:
         while self._hooks:
             self._hooks.pop().remove()
         self._before, self._after, self._around = lambda: None, lambda _: None, nullcontext  # they hold the buckets
+        self._for_all_ranks = lambda closure: closure
         if vars(self._optimizer).get("step") is self._step:
             del self._optimizer.step
             if self._own:
                 self._optimizer.step = self._own
+
+
+def _has_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    return any(map(callable, args)) or kwargs.get("closure") is not None
 
 
 class StepCounter(Protocol):

@@ -40,10 +40,20 @@ from hpctrain.parallel.gradient_norm import (
     sum_of_norms,
 )
 from hpctrain.parallel.meetings import Meetings
+from hpctrain.parallel.memory import why_not_standard
+from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
+from hpctrain.parallel.optimizers.replicas_only import (
+    closure_error,
+    makes_whole_steps,
+    mean_loss,
+    refuse_required_closures,
+    refuse_wrappers,
+    wrapped_optimizers,
+)
 from hpctrain.parallel.partial_state import by_every_name
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.shared_gradients import TensorGradients
-from hpctrain.parallel.step_hooks import EvenSteps, JoinHooks, StepHooks, record_phase
+from hpctrain.parallel.step_hooks import Closure, EvenSteps, JoinHooks, StepHooks, record_phase
 from hpctrain.parallel.tied_weights import TiedWeights
 from hpctrain.parallel.trainable import (
     BackwardHooks,
@@ -109,6 +119,12 @@ class Synchronizer:
         self.plan = plan
         plan.gradient_sync.read_gradients = read_gradients
         self.optimizers = one_or_more(optimizer)
+        if not makes_whole_steps(plan):
+            refuse_wrappers(self.optimizers)
+        self._allows_closures = makes_whole_steps(plan) and read_gradients
+        if not self._allows_closures:
+            refuse_required_closures(self.optimizers)
+        self._may_assign = bool(why_not_standard(model, optimizer))  # whether a step may set `p.data`
         self._trainable = trainable = trainable_of(model, self.optimizers, plan, warn)
         self._options = OptionAgreement(self.optimizers, plan, trainable, lambda: self.num_steps)
         self._read_gradients = read_gradients
@@ -156,9 +172,23 @@ class Synchronizer:
         plan.weight_sync.attach(trainable.buckets)
         trainable.watch_backward(BackwardHooks(self._begin_pass, self._fill, self._end_pass, self.drop_pass))
         self._handles: list[Any] = []  # hooks
-        for number, its in enumerate(self.optimizers):
-            before, after = partial(self._before_step, number), partial(self._after_step, number)
-            self._handles.append(StepHooks(its, before, after, self._stepping))
+        for number in range(len(self.optimizers)):
+            self._hook_optimizer(number)
+
+    def _hook_optimizer(self, number: int) -> None:
+        optimizer = self.optimizers[number]
+        before, after = partial(self._before_step, number), partial(self._after_step, number)
+        wrapped = wrapped_optimizers(optimizer, self.optimizers)
+        steps = StepHooks(optimizer, before, after, self._stepping, partial(self._common_closure, optimizer), wrapped)
+        self._handles.append(steps)
+        if has_modes(optimizer) and not makes_whole_steps(self.plan):
+            self._handles.append(ModeHooks(optimizer, steps.is_in_step, partial(self.state.updating, number)))
+
+    def _common_closure(self, optimizer: Any, closure: Closure) -> Closure:
+        """Return a closure with the same loss on all ranks; its backward pass averages the gradients."""
+        if not self._allows_closures or self.privacy or not isinstance(self.join_hooks, EvenSteps):
+            raise closure_error(optimizer)
+        return lambda *args, **kwargs: mean_loss(self.plan.world, closure(*args, **kwargs))
 
     @property
     def trainable(self) -> Trainable:
@@ -653,6 +683,8 @@ class Synchronizer:
 
     @record_phase("end of optimizer.step()")
     def _after_step(self, number: int, raised: bool) -> None:
+        if self._may_assign:  # before other ranks get the weights from the buckets
+            self._trainable.restore_weights()
         if self._tied.names:
             self._tied.copy_updated()
         self._trainable.after_step(number, raised)

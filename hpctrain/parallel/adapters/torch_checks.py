@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from inspect import Parameter, signature
 from typing import Any
 
 import torch
@@ -79,13 +78,6 @@ def check_optimizer(optimizer: Any) -> None:
     kind = type(optimizer).__qualname__
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise ModelError(f"cannot train a torch module with a {kind}: use a subclass of torch.optim.Optimizer")
-    _, *options = signature(type(optimizer).step).parameters.values()  # a scheduler replaces step() on the instance
-    needed = [its for its in options if its.default is Parameter.empty]
-    if any(its.kind is Parameter.POSITIONAL_OR_KEYWORD for its in needed):
-        raise ModelError(
-            f"the optimizer {kind} needs a closure, which would compute gradients after they were averaged: use "
-            "an optimizer without a closure"
-        )
     if isinstance(optimizer, torch.optim.SparseAdam):
         raise ModelError(f"the optimizer {kind} needs sparse gradients, but averaged gradients are dense: use Adam")
     if type(optimizer) is torch.optim.Adagrad:  # see `repeat_initial_state`

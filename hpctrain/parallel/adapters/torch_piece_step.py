@@ -77,6 +77,12 @@ class OptimizerStep(Protocol):
             state_changed: `is_foreign` on any rank.
         """
 
+    def begin_without_gradients(self) -> None:
+        """Same as `begin`, before another method of the optimizer changes weights."""
+
+    def take_assigned(self) -> None:
+        """Copy weights into the buckets that the optimizer has assigned, as in `p.data = p.data - update`."""
+
     def end(self, raised: bool) -> None:
         """Called just after the step, also if it `raised` an exception."""
 
@@ -160,18 +166,33 @@ class PieceStep:
         """Replace the optimizer's parameters by the pieces of those with a gradient, including changes that the loop
         made to copies.
         """
+        self._give_gradients(gradients)
+        self._swap_in(self._has_gradient, state_changed)
+
+    def begin_without_gradients(self) -> None:
+        """Replace the optimizer's parameters by the pieces of all trained ones."""
+        self._swap_in(self._index.__contains__, self.is_foreign_anywhere())
+
+    def is_foreign_anywhere(self) -> bool:
+        """Whether sharded state `is_foreign` on some rank. All ranks."""
+        return self._group is not None and any(self._group.comm.gather_objects(self.is_foreign()))
+
+    def _swap_in(self, is_updated: Callable[[torch.Tensor], bool], state_changed: bool) -> None:
         if state_changed:
             self.take_over()
         for part, weights in self._copies:
             if not part.is_watched:
                 take_over_changes(part.weights, weights[part.start : part.start + len(part.weights)])
-        self._give_gradients(gradients)
         groups = self._optimizer.param_groups
         self._outside = [group["params"] for group in groups], self._optimizer.state
         self._situation = tuple(self._situation_of(group) for group in groups)
         for group in groups:
-            group["params"] = [piece.weights for p in group["params"] for piece in self._pieces_of(p)]
+            updated = filter(is_updated, group["params"])
+            group["params"] = [piece.weights for p in updated for piece in self.pieces[self._index[p]]]
         self._optimizer.state = self._piece_state
+
+    def take_assigned(self) -> None:
+        """Does nothing: the optimizers of torch update in place."""
 
     @torch.no_grad()
     def end(self, raised: bool) -> None:
@@ -207,7 +228,7 @@ class PieceStep:
         if self._memory.is_whole:
             yield from shown_by(self._optimizer, self._places)
             return
-        if self._group is not None and any(self._group.comm.gather_objects(self.is_foreign())):
+        if self.is_foreign_anywhere():
             self.take_over()
         for index, kind in sorted(self._kept):
             pieces, shape = self.pieces[index], self._places[index].shape
@@ -249,9 +270,6 @@ class PieceStep:
                 for piece in pieces:
                     piece.weights.grad = gradients[place.bucket][piece.start : piece.stop]
             self._addresses = addresses
-
-    def _pieces_of(self, parameter: torch.Tensor) -> Sequence[ParameterPiece]:
-        return self.pieces[self._index[parameter]] if self._has_gradient(parameter) else []
 
     def _situation_of(self, group: Mapping[str, Any]) -> object:
         """Everything that determines which state a step creates: which parameters have a gradient, and which options
@@ -299,6 +317,8 @@ class PieceStep:
                 place = self._places[index]
                 own = self._parts[place.bucket].weights  # a server's may be on the CPU, although the model is not
                 for kind, value in visible(values).items():
+                    if not torch.is_tensor(value):  # see `CustomPieceStep`
+                        continue
                     if kind in NUMBERS:
                         found[index, kind] = likes[index, kind] = value.cpu() if own.is_cpu else value
                     else:  # only this rank's pieces go to the device, and get the dtype of the update

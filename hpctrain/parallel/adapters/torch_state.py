@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ from hpctrain.parallel.adapters.torch_parameters import (
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state, state_segment
+from hpctrain.parallel.optimizers.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.state import GivenState, Segment, StateSource, check_model, read_elements
 from hpctrain.parallel.trainable import Bucket
 
@@ -139,6 +141,22 @@ class TorchState:
         """This rank's part of the state of an optimizer that does not show it. All ranks."""
         step = self._steps[number]
         return self._of_step(step) if isinstance(step, PieceStep) and step.is_sharded else ()
+
+    def divided_python_state(self, number: int) -> dict[tuple[str, str], object]:
+        """What `divided` leaves out because it is no tensor, by the names of the parameter and of the state."""
+        step = self._steps[number]
+        if not isinstance(step, CustomPieceStep):
+            return {}
+        return {(self._names[index], kind): value for (index, kind), value in step.python_state().items()}
+
+    @contextmanager
+    def updating(self, number: int) -> Iterator[None]:
+        """Context in which an optimizer has the weights and the state that it has in a step. All ranks."""
+        self._steps[number].begin_without_gradients()
+        try:
+            yield
+        finally:
+            self._steps[number].end(False)
 
     def take_over(self, number: int) -> None:
         """Continue with the state that was put into an optimizer. All ranks."""

@@ -42,7 +42,8 @@ from hpctrain.parallel.adapters.torch_precision import Untrained, convert_inputs
 from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.memory import is_standard
+from hpctrain.parallel.optimizers.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
@@ -197,7 +198,7 @@ class TorchTrainable:
         return statistics, Buffers(model, statistics, group, plan.num_readers, must_be_alike=must_be_alike)
 
     def _make_step(self, optimizer: torch.optim.Optimizer, plan: Plan) -> OptimizerStep:
-        if plan.partition.is_whole and (not plan.precision.sixteen_bits or why_not_sharded(self._model, optimizer)):
+        if plan.partition.is_whole and (not plan.precision.sixteen_bits or not is_standard(optimizer)):
             return WholeStep(optimizer, self._places, self._parts, [bucket.weights for bucket in self.buckets])
         weights = [None if self._on_demand else bucket.weights for bucket in self.buckets]
         memory = plan.state_memory([len(bucket.weights) for bucket in self.buckets], self.owned)
@@ -206,7 +207,8 @@ class TorchTrainable:
         if not (memory.is_whole or plan.weight_sync.has_optimizer_state):
             hidden_as = dict if plan.loop_parts == "local" else HiddenState
         pieces = [self._parts[place.bucket].pieces(place) for place in self._places]
-        return PieceStep(
+        step_class = PieceStep if is_standard(optimizer) or memory.is_whole else CustomPieceStep
+        return step_class(
             optimizer,
             self._places,
             pieces,
@@ -323,7 +325,9 @@ class TorchTrainable:
 
     @on_plain_tensors
     def restore_weights(self) -> None:
-        """For weights that are not gathered for each use."""
+        """For the weights that optimizers update, and those of the model unless they are gathered for each use."""
+        for step in self._steps:
+            step.take_assigned()
         if not self._on_demand:
             self._views.restore()
 

@@ -48,6 +48,7 @@ class WholeStep:
             for place in places
             if parts and parts[place.bucket].is_apart
         }
+        self._in_buckets = {master: master.detach() for master in self._masters.values()}
 
     def is_foreign(self) -> bool:
         """False: the optimizer's own state is used, so changes cannot be missed."""
@@ -55,12 +56,22 @@ class WholeStep:
 
     def begin(self, gradients: Sequence[torch.Tensor], state_changed: bool) -> None:
         """Give the master weights to the optimizer, including changes that the loop made to copies."""
-        for own, shown in self._copies:
-            take_over_changes(own, shown)
         for place in self._places if self._masters else ():
             if (master := self._masters.get(place.parameter)) is not None and place.parameter.grad is not None:
                 master.grad = place.view(gradients[place.bucket])
+        self.begin_without_gradients()
+
+    def begin_without_gradients(self) -> None:
+        """Same as `begin`, but master weights get no gradients."""
+        for own, shown in self._copies:
+            take_over_changes(own, shown)
         self._swap(self._masters)
+
+    def take_assigned(self) -> None:
+        """For master weights; `ParameterViews` does the same for the parameters of the model."""
+        for master, in_bucket in self._in_buckets.items():
+            if master.data_ptr() != in_bucket.data_ptr():
+                master.data = in_bucket.copy_(master.detach())
 
     @torch.no_grad()
     def end(self, raised: bool) -> None:

@@ -70,7 +70,8 @@ from hpctrain.parallel.data.weight_partition import (
 from hpctrain.parallel.data.weight_sync.node_shared import NodeGatheredWeights, NodeSharedWeights
 from hpctrain.parallel.data.weight_sync.replicated import GatheredWeights, ReplicatedWeights, WeightsFromRoot
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
-from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_sharded, why_not_shared
+from hpctrain.parallel.memory import is_on_gpu, is_torch, why_not_shared, why_not_standard
+from hpctrain.parallel.optimizers.divisions import check_central, check_shards
 from hpctrain.parallel.precision import Precision
 from hpctrain.parallel.trainable import one_or_more
 
@@ -199,8 +200,7 @@ def _why_not_shared(inputs: StrategyInputs) -> str:
 def _sharded(inputs: StrategyInputs) -> Components:
     """Ranks of one node share the memory of the weights if possible: then these need not be gathered."""
     group, settings = inputs.group, inputs.settings
-    if obstacle := why_not_sharded(inputs.model, inputs.optimizer):
-        raise SettingsError(f"parallel.shard={settings.shard}: {obstacle}")
+    check_shards(inputs.model, inputs.optimizer, settings.shard)
     shards = _private_shards(inputs)
     if settings.compression != "none":
         compressed = CompressedShards(group, shards, settings, inputs.seed)
@@ -320,6 +320,8 @@ def _reproducible(inputs: StrategyInputs) -> Components:
 
 def _central(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
+    if group.size > 1:
+        check_central(inputs.model, inputs.optimizer)
     gradients = (
         CentralGradients(group, inputs.route)
         if settings.compression == "none"
@@ -365,7 +367,7 @@ def _parameter_server(inputs: StrategyInputs) -> Components:
     group, settings, optimizer = inputs.group, inputs.settings, inputs.optimizer
     if len(one_or_more(optimizer)) > 1:
         raise SettingsError("strategy=parameter_server only supports one optimizer: use all_reduce")
-    if obstacle := why_not_sharded(inputs.model, optimizer):
+    if obstacle := why_not_standard(inputs.model, optimizer):
         raise ModelError(f"servers update parts of the weights, but {obstacle}: use parallel.strategy=all_reduce")
     servers = Servers.of(settings, group.size)
     if settings.consistency == "synchronous":

@@ -21,7 +21,7 @@ from hpctrain.layout.mesh import Mesh
 from hpctrain.parallel.adapters.torch_hidden_state import visible
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
 from hpctrain.parallel.checks.raise_together import raise_together
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import checksum
 from hpctrain.torch_support import internals
@@ -41,7 +41,7 @@ def check_optimizer_parts(model: torch.nn.Module, optimizers: Sequence[Any], wor
     parts = [
         value
         for optimizer in optimizers
-        if not why_not_sharded(model, optimizer)
+        if is_standard(optimizer)
         for parameter in model.parameters()
         for kind, value in visible(optimizer.state.get(parameter, {})).items()
         if torch.is_tensor(value) and kind not in NUMBERS and value.shape != parameter.shape

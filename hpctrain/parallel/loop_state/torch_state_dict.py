@@ -33,7 +33,8 @@ from hpctrain.parallel.loop_state.torch_whole_model import (
     is_array,
     place_state,
 )
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.memory import is_standard
+from hpctrain.parallel.optimizers.replicas_only import with_wrapped
 from hpctrain.parallel.registry import is_synchronized
 from hpctrain.parallel.state import checksum
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in
@@ -85,7 +86,7 @@ class TorchStateDict:
 
     def _check_known(self, optimizer: torch.optim.Optimizer) -> None:
         for whole in self._wholes:
-            if optimizer in whole.optimizers:
+            if optimizer in with_wrapped(whole.optimizers):
                 return
             if name := next((whole.names[p] for p in _parameters(optimizer) if p in whole.names), ""):
                 raise ModelError(
@@ -195,7 +196,7 @@ class TorchStateDict:
             for name in optimizer.defaults
             if name in group and name not in new_group
         ]
-        if not why_not_sharded(self._model, optimizer):
+        if is_standard(optimizer):
             problems += self._wrong_shapes(loaded.state, blanks)
         if problems:
             raise ModelError(_refusal("optimizer", problems[0]))

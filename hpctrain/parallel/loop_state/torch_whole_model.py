@@ -121,6 +121,7 @@ class WholeModel:
             segments = [*self._state.divided(self.optimizers.index(optimizer))]
             segments += synchronizer.plan.weight_sync.optimizer_state()
             others: dict[tuple[str, Any], Any] = {}  # by parameter and kind; by "" and key if of no parameter
+            others |= self._state.divided_python_state(self.optimizers.index(optimizer))
             own = {tensor: name for name, tensor in self._state.named_tensors()}
             for key, values in optimizer.state.items() if self._is_first else ():
                 if not torch.is_tensor(key):

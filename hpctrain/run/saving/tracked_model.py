@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import ref
 
 from hpctrain.arrays.global_generators import Stateful
 from hpctrain.parallel.local_parts import whole_module
 from hpctrain.parallel.loop_state.state_dict import load_state_dict, state_dict
 from hpctrain.parallel.memory import is_torch
+from hpctrain.parallel.optimizers.replicas_only import with_wrapped
 from hpctrain.parallel.registry import distributed_in, distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
+
+if TYPE_CHECKING:
+    from hpctrain.parallel.adapters.torch_state import TorchState
 
 
 class TrackedModel:
@@ -49,10 +53,10 @@ class TrackedModel:
 
     @property
     def optimizers(self) -> list[Any]:
-        """Those that `distribute` got last."""
+        """Those that `distribute` got last, and those inside them, whose state a wrapper may not save."""
         if synchronizers := self.synchronizers:
             self._optimizers = [optimizer for synchronizer in synchronizers for optimizer in synchronizer.optimizers]
-        return self._optimizers
+        return with_wrapped(self._optimizers)
 
     def has_only_arrays(self) -> bool:
         """Whether this rank can write its part alone: `ModelState` and `options` then hold all of its state."""
@@ -69,6 +73,9 @@ class TrackedModel:
             return False
         parameters = [parameter for optimizer in self.optimizers for parameter in options_of(optimizer)]
         if len({*parameters}) < len(parameters):  # the name of an array tells its parameter, but not its optimizer
+            return False
+        of_model = cast("TorchState", self.synchronizer.trainable.state)
+        if any(map(of_model.divided_python_state, range(len(self.optimizers)))):
             return False
         with self.synchronizer.state.local():
             states = [(key, state) for optimizer in self.optimizers for key, state in optimizer.state.items()]
@@ -123,7 +130,7 @@ def tracked_model(thing: Any) -> TrackedModel | None:
     """None unless `thing` has distributed parameters, or is an optimizer of such."""
     thing = getattr(thing, "_orig_mod", thing)  # of torch.compile
     for model, synchronizer in distributed_models():
-        if whole_module(thing) is model or any(thing is optimizer for optimizer in synchronizer.optimizers):
+        if whole_module(thing) is model or any(thing is one for one in with_wrapped(synchronizer.optimizers)):
             return TrackedModel(model, [(model, synchronizer)])
     found = distributed_in(thing) if callable(getattr(thing, "named_parameters", None)) else []
     return TrackedModel(thing, found) if found else None

@@ -28,7 +28,7 @@ from hpctrain.nn.without_communication import Note
 from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
 from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.precision import Precision
@@ -208,7 +208,8 @@ class TaskWorkload:
     @cached_property
     def _why_not_sharded(self) -> str:
         module = self._model.module
-        return why_not_sharded(module, optimizer_of(self._task, module, self._job.optimizer, self.training.dtype)[0])
+        optimizer, _ = optimizer_of(self._task, module, self._job.optimizer, self.training.dtype)
+        return why_not_divided(module, optimizer, "shard")
 
 
 class _LentModule:

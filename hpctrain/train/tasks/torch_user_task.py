@@ -21,7 +21,7 @@ from hpctrain.job.settings import Job
 from hpctrain.layout.mesh import Mesh
 from hpctrain.optim.learning_rate import learning_rate
 from hpctrain.parallel.distribute import close
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.run.run import Run
@@ -147,7 +147,7 @@ class UserTask:
         task = self._task
         if self._returns_model or job.privacy.is_on or overrides(task, "step") or overrides(task, "callbacks"):
             return
-        if why_not_sharded(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
+        if why_not_standard(module, optimizer) or any(one.state for one in one_or_more(optimizer)):
             return
         if choose_memory_format(module, lambda: task.inputs(example), job.training, job.parallel, mesh):
             try:

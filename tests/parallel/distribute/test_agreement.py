@@ -162,11 +162,6 @@ def test_ranks_that_ask_for_different_settings(group: Group) -> None:
         hpctrain.distribute(model, optimizer, clip_norm=float(group.rank), group=group)
 
 
-class Closing(torch.optim.SGD):
-    def step(self, closure: Callable[[], float]) -> float:  # type: ignore[override]
-        return closure()
-
-
 class Loss(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -184,8 +179,6 @@ def refused() -> Iterator[tuple[str, torch.nn.Module, Any, str]]:
     )
     with_loss = torch.optim.SGD([*its, *Loss().parameters()], lr=0.1)
     yield "with a loss", model, with_loss, r"a parameter of shape \(\) that does not belong to the model"
-    yield "LBFGS", model, torch.optim.LBFGS(its), "LBFGS needs a closure"
-    yield "with a closure", model, Closing(its, lr=0.1), "Closing needs a closure"
     yield "SparseAdam", model, torch.optim.SparseAdam(its), "SparseAdam needs sparse gradients.*: use Adam"
     scheduler = torch.optim.lr_scheduler.StepLR(torch.optim.SGD(its, lr=0.1), 1)
     yield "no optimizer", model, scheduler, "with a StepLR: use a subclass of torch.optim.Optimizer"
