@@ -34,7 +34,8 @@ from hpctrain.parallel.data.execution_mode import ExecutionMode, Synchronous
 from hpctrain.parallel.data.gradient_sync.gradient_sync import Accumulation, GradientSync, InPlaceAccumulation
 from hpctrain.parallel.data.hybrid_transport import HybridTransport
 from hpctrain.parallel.data.strategies import SIZE_CHECKS, STRATEGIES, StrategyInputs
-from hpctrain.parallel.data.weight_partition import NodeSlices, WeightPartition
+from hpctrain.parallel.data.weight_partition import NodeSlices, ReplicatedPartition, WeightPartition
+from hpctrain.parallel.data.weight_sync.replicated import ReplicatedWeights
 from hpctrain.parallel.data.weight_sync.weight_sync import WeightSync
 from hpctrain.parallel.memory import StateMemory, is_on_gpu, is_torch, like_weights
 from hpctrain.parallel.model_channels import ModelChannel
@@ -342,6 +343,18 @@ class Plan:
         whole.
         """
         return num_holders(self.parts.get(parameter, ()))
+
+    @property
+    def updates_whole_parameters(self) -> bool:
+        """Whether the optimizer of every rank updates all parameters, and neither parts nor master weights."""
+        is_divided = self.axes["pipeline"].size * self.axes["tensor"].size > 1
+        return isinstance(self.partition, ReplicatedPartition) and not (is_divided or self.precision.sixteen_bits)
+
+    @property
+    def makes_whole_steps(self) -> bool:
+        """Whether every rank is a replica that `updates_whole_parameters`, with the same result."""
+        is_replicated = isinstance(self.weight_sync, ReplicatedWeights) and self.num_replicas == self.world.size
+        return is_replicated and self.updates_whole_parameters
 
     def state_memory(self, lengths: Sequence[int], owned: Sequence[slice]) -> StateMemory:
         """The memory for the optimizer state of buckets with these `lengths`, of which this rank updates the parts

@@ -44,7 +44,6 @@ from hpctrain.parallel.memory import why_not_standard
 from hpctrain.parallel.optimizers.modes import ModeHooks, has_modes
 from hpctrain.parallel.optimizers.replicas_only import (
     closure_error,
-    makes_whole_steps,
     mean_loss,
     refuse_required_closures,
     refuse_wrappers,
@@ -119,9 +118,9 @@ class Synchronizer:
         self.plan = plan
         plan.gradient_sync.read_gradients = read_gradients
         self.optimizers = one_or_more(optimizer)
-        if not makes_whole_steps(plan):
+        if not plan.makes_whole_steps:
             refuse_wrappers(self.optimizers)
-        self._allows_closures = makes_whole_steps(plan) and read_gradients
+        self._allows_closures = plan.makes_whole_steps and read_gradients
         if not self._allows_closures:
             refuse_required_closures(self.optimizers)
         self._may_assign = bool(why_not_standard(model, optimizer))  # whether a step may set `p.data`
@@ -181,7 +180,7 @@ class Synchronizer:
         wrapped = wrapped_optimizers(optimizer, self.optimizers)
         steps = StepHooks(optimizer, before, after, self._stepping, partial(self._common_closure, optimizer), wrapped)
         self._handles.append(steps)
-        if has_modes(optimizer) and not makes_whole_steps(self.plan):
+        if has_modes(optimizer) and not self.plan.updates_whole_parameters:
             self._handles.append(ModeHooks(optimizer, steps.is_in_step, partial(self.state.updating, number)))
 
     def _common_closure(self, optimizer: Any, closure: Closure) -> Closure:

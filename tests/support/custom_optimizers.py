@@ -79,6 +79,13 @@ class ClipsLarge(Rule):
         p -= rate * p.grad * (1000 / norm).clamp(max=1)
 
 
+class EstimatesRate(Rule):
+    def update(self, p, state, rate):
+        group = self.param_groups[0]
+        group["squares"] = group.get("squares", 1) + float(p.grad.square().sum())
+        p -= rate * p.grad / group["squares"] ** 0.5
+
+
 class Noisy(Rule):
     def update(self, p, state, rate):
         p -= rate * (p.grad + torch.randn_like(p))

@@ -10,6 +10,7 @@ import torch
 
 from hpctrain.arrays.library import on_host
 from hpctrain.errors import CheckpointError, CheckpointMismatchError
+from hpctrain.parallel.adapters.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.adapters.torch_parameters import (
     OwnedPart,
     ParameterPlace,
@@ -20,7 +21,6 @@ from hpctrain.parallel.adapters.torch_parameters import (
     take_over_changes,
 )
 from hpctrain.parallel.adapters.torch_piece_step import OptimizerStep, PieceStep, find_state, state_segment
-from hpctrain.parallel.optimizers.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.state import GivenState, Segment, StateSource, check_model, read_elements
 from hpctrain.parallel.trainable import Bucket
 

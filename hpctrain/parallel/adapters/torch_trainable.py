@@ -23,12 +23,14 @@ from hpctrain.parallel.adapters.gradients.torch_gradient_hooks import GradientHo
 from hpctrain.parallel.adapters.gradients.torch_gradients import GradientsOfPasses, MissingGradients, gradients_of
 from hpctrain.parallel.adapters.gradients.torch_typed_gradients import TypedGradients
 from hpctrain.parallel.adapters.torch_buffers import Buffers, Statistics, statistics_of
+from hpctrain.parallel.adapters.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.adapters.torch_device_buffers import DeviceBuffers, DeviceStatistics
 from hpctrain.parallel.adapters.torch_frozen_shards import FrozenShards
 from hpctrain.parallel.adapters.torch_fused_step import FusedStep
 from hpctrain.parallel.adapters.torch_hidden_state import HiddenState, visible
 from hpctrain.parallel.adapters.torch_matrices import connect_matrices, disconnect_matrices
 from hpctrain.parallel.adapters.torch_parameters import (
+    Name,
     OwnedPart,
     ParameterPlace,
     ParameterViews,
@@ -43,7 +45,6 @@ from hpctrain.parallel.adapters.torch_state import TorchState
 from hpctrain.parallel.adapters.torch_sync_batch_norm import SyncedLayers
 from hpctrain.parallel.adapters.torch_whole_step import WholeStep, load_in_full, refuse_state
 from hpctrain.parallel.memory import is_standard
-from hpctrain.parallel.optimizers.torch_custom_pieces import CustomPieceStep
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import StateSource
 from hpctrain.parallel.trainable import BackwardHooks, Bucket, Notes, check_cleared
@@ -457,8 +458,11 @@ class TorchTrainable:
             self._on_demand.unwatch()
         for step, optimizer in zip(self._steps, self._optimizers, strict=True):
             disconnect_matrices(optimizer)
+            numbers = self._python_state_of_all_ranks(step, optimizer)  # `state` has only tensors
             if isinstance(step, PieceStep):
                 step.close()
+                for (index, kind), value in numbers.items():
+                    optimizer.state[self._parameters[index]][kind] = value
         places, _, parts = self._frozen.after(self._places, self.buckets, self._parts)
         for place in places:
             place.parameter.grad = None
@@ -466,6 +470,15 @@ class TorchTrainable:
         self._untrained.restore()
         steps = [WholeStep(optimizer, self._places) for optimizer in self._optimizers]
         TorchState(self._model, self._names, (), (), (), steps, has_all_weights=True).load(state)
+
+    def _python_state_of_all_ranks(self, step: OptimizerStep, optimizer: torch.optim.Optimizer) -> dict[Name, Any]:
+        if is_standard(optimizer):
+            return {}
+        local = step.python_state() if isinstance(step, CustomPieceStep) else {}
+        for index, parameter in enumerate(self._parameters):
+            shown = visible(optimizer.state.get(parameter, {}))
+            local |= {(index, kind): value for kind, value in shown.items() if isinstance(value, int | float)}
+        return {name: value for of_rank in self._group.comm.gather_objects(local) for name, value in of_rank.items()}
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._pass is None:

@@ -20,6 +20,7 @@ from hpctrain.comm.copy_on_write import reports_written_pages
 from hpctrain.comm.rank_ranges import named
 from hpctrain.errors import ModelError, SettingsError
 from hpctrain.job.settings import Parallel
+from hpctrain.parallel.checks.raise_together import raise_together
 from hpctrain.parallel.data.averaging import (
     BackgroundCollectives,
     CompressedMean,
@@ -320,8 +321,9 @@ def _reproducible(inputs: StrategyInputs) -> Components:
 
 def _central(inputs: StrategyInputs) -> Components:
     group, settings = inputs.group, inputs.settings
-    if group.size > 1:
-        check_central(inputs.model, inputs.optimizer)
+    if why_not_standard(inputs.model, inputs.optimizer):
+        without_weights = inputs.optimizer if group.rank else []
+        raise_together(group, lambda: check_central(inputs.model, without_weights))
     gradients = (
         CentralGradients(group, inputs.route)
         if settings.compression == "none"

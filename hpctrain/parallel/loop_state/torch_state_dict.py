@@ -19,12 +19,6 @@ from hpctrain.arrays.library import on_host
 from hpctrain.errors import ModelError
 from hpctrain.parallel.adapters.torch_hidden_state import WholeOptimizerState
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, persistent_tensors
-from hpctrain.parallel.loop_state.torch_custom_optimizer import (
-    has_custom_state_dict,
-    load_in_place,
-    replacing,
-    with_inner,
-)
 from hpctrain.parallel.loop_state.torch_whole_model import (
     OptimizerState,
     WholeModel,
@@ -35,6 +29,12 @@ from hpctrain.parallel.loop_state.torch_whole_model import (
 )
 from hpctrain.parallel.memory import is_standard
 from hpctrain.parallel.optimizers.replicas_only import with_wrapped
+from hpctrain.parallel.optimizers.torch_custom_optimizer import (
+    has_custom_state_dict,
+    load_in_place,
+    replacing,
+    with_inner,
+)
 from hpctrain.parallel.registry import is_synchronized
 from hpctrain.parallel.state import checksum
 from hpctrain.torch_support.tracing.torch_pytree import tensors_in

@@ -1,8 +1,8 @@
-"""`ModeHooks`: `train()` and `eval()` of a schedule-free optimizer, which change weights outside of `step()`."""
+"""`train()` and `eval()` of a schedule-free optimizer, which change weights outside of `step()`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -39,3 +39,23 @@ class ModeHooks:
     def remove(self) -> None:
         """Give the optimizer the methods of its class again."""
         del self._optimizer.train, self._optimizer.eval
+
+
+class OptimizerModes:
+    """Switches the optimizers that have modes, for a loop that is not the user's."""
+
+    def __init__(self, optimizers: Iterable[Any]) -> None:
+        self._optimizers = [*filter(has_modes, optimizers)]
+        self._trains: bool | None = None  # a checkpoint may have either mode
+
+    def switch(self, *, trains: bool) -> bool:
+        """Returns whether weights may have changed. All ranks."""
+        if trains == self._trains:
+            return False
+        self._trains = trains
+        for optimizer in self._optimizers:
+            if trains:
+                optimizer.train()
+            else:
+                optimizer.eval()
+        return bool(self._optimizers)

@@ -12,16 +12,8 @@ import numpy as np
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.errors import ModelError
-from hpctrain.parallel.data.weight_sync.replicated import ReplicatedWeights
-from hpctrain.parallel.plan import Plan
 
 _REPLICAS = "strategy=all_reduce in full precision, without shard, pipeline, tensor or domain"
-
-
-def makes_whole_steps(plan: Plan) -> bool:
-    """Whether the optimizer of every rank updates the parameters of the whole model themselves, and all alike."""
-    is_replicated = isinstance(plan.weight_sync, ReplicatedWeights) and plan.num_replicas == plan.world.size
-    return is_replicated and not plan.precision.sixteen_bits
 
 
 def wrapped_optimizers(optimizer: Any, given: Sequence[Any]) -> list[Any]:
@@ -29,7 +21,7 @@ def wrapped_optimizers(optimizer: Any, given: Sequence[Any]) -> list[Any]:
     if not hasattr(optimizer, "param_groups"):
         return []
     from hpctrain.parallel.adapters.torch_parameters import options_of
-    from hpctrain.parallel.loop_state.torch_custom_optimizer import with_inner
+    from hpctrain.parallel.optimizers.torch_custom_optimizer import with_inner
 
     others = [inner for inner in with_inner([optimizer]) if inner not in given]
     return [inner for inner in others if options_of(inner).keys() & options_of(optimizer).keys()]

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.optim.options import OptionsChecksum
 from hpctrain.parallel.adapters.torch_parameters import NUMBERS, options_of
-from hpctrain.parallel.loop_state.torch_custom_optimizer import with_inner
+from hpctrain.parallel.optimizers.torch_custom_optimizer import with_inner
 from hpctrain.parallel.optimizers.torch_miniature import Miniature, MiniatureSteps, Selection
 
 _TOLERANCE = 1e-5  # of the distance that weights have moved; an optimizer may compute in float32

@@ -66,8 +66,8 @@ class TrackedModel:
 
         from hpctrain.parallel.adapters.torch_hidden_state import visible
         from hpctrain.parallel.adapters.torch_parameters import options_of
-        from hpctrain.parallel.loop_state.torch_custom_optimizer import has_custom_state_dict
         from hpctrain.parallel.loop_state.torch_whole_model import has_extra_state
+        from hpctrain.parallel.optimizers.torch_custom_optimizer import has_custom_state_dict
 
         if any(map(has_custom_state_dict, self.optimizers)):
             return False
@@ -111,7 +111,7 @@ class TrackedModel:
 def _options_of(optimizer: Any) -> list[dict[str, Any]]:
     if not hasattr(optimizer, "param_groups"):
         return [{"lr": optimizer.lr}]
-    from hpctrain.parallel.loop_state.torch_custom_optimizer import has_custom_state_dict
+    from hpctrain.parallel.optimizers.torch_custom_optimizer import has_custom_state_dict
 
     # How torch computes an update may depend on the device of this start.
     left_out = ["params", "param_names", "fused", "foreach", "capturable"]

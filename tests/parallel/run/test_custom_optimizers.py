@@ -12,7 +12,7 @@ from torch.optim import SGD, Adam, Optimizer
 from torch.utils.data import TensorDataset
 
 import hpctrain
-from hpctrain.parallel.loop_state.torch_custom_optimizer import with_inner
+from hpctrain.parallel.optimizers.torch_custom_optimizer import with_inner
 from hpctrain.run.saving.tracked_model import tracked_model
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.most_ranks(2)]

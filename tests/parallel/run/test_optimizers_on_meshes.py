@@ -154,6 +154,7 @@ def test_master_weights(kind, mesh, group):
     [
         (custom.ClipsLarge, "pipeline", "ClipsLarge needs all of them .* clip_norm"),
         (custom.DecaysMatrices, "optimizer", "DecaysMatrices may not .* use shard=none"),
+        (custom.EstimatesRate, "central", "EstimatesRate needs them on every rank .* strategy=all_reduce"),
         (custom.TrustRatio, "tensor", "TrustRatio may not .* AdamW"),
         (custom.SharpnessAware, "central", "SharpnessAware wraps SGD"),
         (LINE_SEARCH, "pipeline", r"LBFGS.step\(closure\) needs"),

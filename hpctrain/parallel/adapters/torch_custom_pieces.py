@@ -71,20 +71,10 @@ class CustomPieceStep(PieceStep):
                 self._piece_state[piece.weights] |= {kind: x for kind, x in state.items() if not torch.is_tensor(x)}
         self._show_hidden()
 
-    def close(self) -> None:
-        """Leaves the Python numbers in the optimizer, which gets its tensors afterwards. All ranks."""
-        numbers = self.python_state()
-        super().close()
-        self._show_of_all_ranks(numbers)
-
     def _before_state_dict(self, optimizer: torch.optim.Optimizer) -> None:
         super()._before_state_dict(optimizer)
-        if not isinstance(optimizer.state, WholeOptimizerState):
-            self._show_of_all_ranks(self.python_state())
-
-    def _show_of_all_ranks(self, numbers: Mapping[Name, Any]) -> None:
-        if self._group is None:
+        if self._group is None or isinstance(optimizer.state, WholeOptimizerState):
             return
-        for of_rank in self._group.comm.gather_objects(numbers):
+        for of_rank in self._group.comm.gather_objects(self.python_state()):
             for (index, kind), value in of_rank.items():
                 self._optimizer.state[self._places[index].parameter][kind] = value
