@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.collectives.group import Group
-from hpctrain.errors import SettingsError
+from hpctrain.errors import ModelError, SettingsError
 from hpctrain.parallel.memory import is_standard, is_torch
 from hpctrain.parallel.trainable import one_or_more
 
@@ -40,10 +40,10 @@ def check_shards(model: Any, optimizers: Any, shard: str) -> None:
 
 
 def check_central(model: Any, optimizers: Any) -> None:
-    """Raise SettingsError for an optimizer that cannot follow the steps of rank 0 without any parameter."""
+    """Raise ModelError for an optimizer that cannot follow the steps of rank 0 without any parameter."""
     for name, failure in _failures(model, optimizers, "central"):
         if failure.is_certain:
-            raise SettingsError(
+            raise ModelError(
                 f"strategy=central: only rank 0 updates weights, but the optimizer {name} needs them on every rank "
                 f"({failure.reason}): use strategy=all_reduce"
             )
