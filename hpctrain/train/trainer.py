@@ -22,6 +22,7 @@ from hpctrain.data.sources.retries import Retries
 from hpctrain.errors import HpctrainError, InputError
 from hpctrain.job.settings import Parallel, Schedule, Training
 from hpctrain.parallel.moving_average import MovingAverage
+from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.plan import Plan
 from hpctrain.parallel.state import shards
 from hpctrain.parallel.step import MetricSums
@@ -125,6 +126,7 @@ class Trainer:
         self.best: BestCheckpoint | None = None
         self._plateaus = self._watch_metrics()
         # Also if ranks do not step together, because all of them need the result.
+        self._modes = OptimizerModes(self.synchronizer.optimizers)
         self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks)
 
     def _watch_metrics(self) -> Plateaus:
@@ -202,6 +204,8 @@ class Trainer:
         stopped = stopped and self.step < self.total_steps and not (self._is_ended or self.early_stop)
         if self._is_ended != was_ended:
             self._step_end.mark_changed()
+        if not stopped:
+            self._use_weights_to_evaluate()
         if not self.read_error:
             self._step_end.save()  # before an evaluation, which may be long
         if not stopped:
@@ -316,6 +320,7 @@ class Trainer:
         if (class_weights := getattr(self.engine, "class_weights", None)) and not run.privacy:
             with self.timer.section("compute"):
                 class_weights.begin_step(batch.targets, self.plan.world if self.plan.execution_mode.together else None)
+        self._modes.switch(trains=True)
         agreed = train_step(self.engine, self.synchronizer, batch, rate, self.timer, mine)
         if run.privacy:  # its epoch was a secret key
             batch = replace(batch, epoch=self.epoch)
@@ -453,6 +458,8 @@ class Trainer:
             return False
         group = self.plan.axes["data"] if self._all_evaluate else mode.evaluators
         together = group.size == self.plan.axes["data"].size
+        if together:
+            self._use_weights_to_evaluate()
         with self._evaluated_weights() if together else nullcontext():
             stops = not self._evaluate(group) and together
         if stops:
@@ -463,6 +470,11 @@ class Trainer:
             stops = self._agree_on_end() or bool(self.early_stop)
         self.timer.restart()  # time of the evaluation does not belong to the next step
         return stops
+
+    def _use_weights_to_evaluate(self) -> None:
+        """A schedule-free optimizer has other weights for that, which the best and the last checkpoint need too."""
+        if self._modes.switch(trains=False):
+            self._step_end.mark_changed()
 
     def _evaluated_weights(self) -> AbstractContextManager[None]:
         return self.average.in_model() if self.average else self.synchronizer.state.consensus(whole_layers=False)

@@ -31,6 +31,7 @@ from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, 
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
+from hpctrain.train.tasks.torch_task_rates import step_at_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch
 from hpctrain.train.tasks.torch_terms import LossTerms
 
@@ -231,10 +232,10 @@ class TaskEngine(LoopChunks):
     def step(self, learning_rate: float) -> None:
         """Of all optimizers."""
         for optimizer in self.optimizer:
-            for group in () if self._has_own_schedule else optimizer.param_groups:
-                if group.get("lr") is not None:
-                    group["lr"] = learning_rate * group.get("lr_factor", 1.0)
-            optimizer.step()
+            if self._has_own_schedule:
+                optimizer.step()
+            else:
+                step_at_rate(optimizer, learning_rate)
 
 
 @contextmanager

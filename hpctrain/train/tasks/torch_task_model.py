@@ -18,6 +18,7 @@ from hpctrain.models.torch_weight_count import checked_model
 from hpctrain.nn.torch_dropout import replace_dropout
 from hpctrain.nn.torch_transformer import mark_tables
 from hpctrain.optim.build import build_torch_optimizer, set_lr_factors
+from hpctrain.parallel.optimizers.modes import OptimizerModes
 from hpctrain.parallel.trainable import one_or_more
 from hpctrain.torch_support.tracing.torch_deferred_init import (
     DenseStandIns,
@@ -33,6 +34,7 @@ from hpctrain.train.engines.build_engine import check_rates
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_factory_task import FactoryTask
 from hpctrain.train.tasks.torch_task_engine import evaluation_mode, upcast
+from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_terms import LossTerms
 
 
@@ -121,13 +123,9 @@ def optimizer_of(task: Task, module: torch.nn.Module, settings: Optimizer, dtype
             f"optimizer() of the task {type(task).__name__} must return a torch optimizer, or a list of them; return a "
             "scheduler from schedule(self, optimizer, total_steps)"
         )
+    OptimizerModes(one_or_more(optimizer)).switch(trains=True)  # also for the steps of forecasts
     groups = groups_with_rate(optimizer)
     base = next((float(group["lr"]) for group in groups if group["lr"]), 1.0)
     for group in groups:
         group["lr_factor"] = float(group["lr"]) / base
     return optimizer, base
-
-
-def groups_with_rate(optimizer: Any) -> list[dict[str, Any]]:
-    """Return the groups of one or several optimizers, except those for which the optimizer chooses the rate."""
-    return [group for one in one_or_more(optimizer) for group in one.param_groups if group.get("lr") is not None]

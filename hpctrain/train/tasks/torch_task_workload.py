@@ -49,11 +49,11 @@ from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import (
     checked_inputs,
     create_module,
-    groups_with_rate,
     optimizer_of,
     seeded,
     try_out,
 )
+from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms

@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager, contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from math import nan
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -34,7 +33,14 @@ from hpctrain.train.tasks.torch_distribute_task import distribute_task
 from hpctrain.train.tasks.torch_task_data import TaskData
 from hpctrain.train.tasks.torch_task_digest import samples_digest
 from hpctrain.train.tasks.torch_task_engine import TaskEngine
-from hpctrain.train.tasks.torch_task_model import groups_with_rate, optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_model import optimizer_of, seeded, try_out
+from hpctrain.train.tasks.torch_task_rates import (
+    SchedulerSteps,
+    groups_with_rate,
+    is_set_by_task,
+    next_rate,
+    watch_rates,
+)
 from hpctrain.train.tasks.torch_task_samples import TaskLoader, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream, task_loader
 from hpctrain.train.weights_origin import pretrained_of, read_origin
@@ -110,7 +116,11 @@ class UserTask:
         batch_size = job.training.batch_per_rank * plan.num_replicas or job.training.batch_size
         total_steps = job.training.max_steps or job.training.epochs * num_batches(len(data.train), batch_size)
         scheduler = None if is_trial else ranks.each(lambda: task.schedule(optimizer, total_steps))
-        callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task, scheduler))
+        callbacks = [] if is_trial else ranks.each(lambda: _callbacks_of(task))
+        if scheduler is not None:
+            callbacks.insert(0, ranks.each(lambda: SchedulerSteps(one_or_more(scheduler), optimizer, total_steps, run)))
+        elif not is_trial and not groups_with_rate(optimizer) and job.schedule != type(job.schedule)():
+            run.note("the section schedule has no effect: the optimizer of the task has no learning rate")
         if not is_trial:
             self._track(module, optimizer, callbacks, keeps_options=scheduler is None)
 
@@ -127,14 +137,14 @@ class UserTask:
             num_micro_batches=plan.accumulation.num_micro_batches,
         )
         of_settings = partial(learning_rate, job.schedule, model.base_lr, num_replicas=plan.num_replicas)
-        has_own_schedule = scheduler is not None or not groups_with_rate(optimizer)
+        has_own_schedule = scheduler is not None
         return TaskOnRank(
             synchronizer=synchronizer,
             engine=TaskEngine(task, model, seed=run.seed, has_own_schedule=has_own_schedule),
             data=data,
             train_loader=_train_loader(loader, data.train, plan),
             test_loader=partial(_test_loader, loader, data.test, plan),
-            learning_rate=partial(_present_rate, optimizer) if has_own_schedule else of_settings,
+            learning_rate=partial(next_rate, optimizer, None if has_own_schedule else of_settings),
             model_name=f"{type(module).__name__} of {type(task).__name__}",
             numbers="float64" if job.training.dtype == "float64" else "torch",
             state={"pretrained": cast(Any, task).describe_model()} if job.task.kind else {},
@@ -160,45 +170,18 @@ class UserTask:
         """`keeps_options`: those of the optimizers are the ones of this start, which may have other settings."""
         options = [(group, _chosen_options(one, group)) for one in one_or_more(optimizer) for group in one.param_groups]
         self._run.tracked.add({"model": module})
-        for group, chosen in options if keeps_options else ():
-            group.update(chosen)
+        if keeps_options:
+            following = [group for group in groups_with_rate(optimizer) if not is_set_by_task(group)]
+            for group, chosen in options:
+                if is_set_by_task(group):
+                    chosen.pop("lr", None)
+                group.update(chosen)
+            watch_rates(following)
         others: dict[str, Any] = {"task": self._task}
         for callback in callbacks:
             name = type(callback).__name__
             others[name if name not in others else f"{name}_{len(others)}"] = callback
         self._run.tracked.add({name: thing for name, thing in others.items() if hasattr(thing, "state_dict")})
-
-
-class SchedulerSteps(Callback):
-    """Makes a step of the task's schedulers after each step."""
-
-    def __init__(self, schedulers: Sequence[Any]) -> None:
-        self._schedulers = schedulers
-
-    def on_step(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
-        """Except for those that need a metric."""
-        for scheduler in self._schedulers:
-            if not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-                scheduler.step()
-
-    def on_evaluate(self, run: Run, model: Any, metrics: Mapping[str, float]) -> None:
-        """ReduceLROnPlateau gets the validation loss."""
-        for scheduler in self._schedulers:
-            if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-                scheduler.step(metrics["test_loss"])
-
-    def state_dict(self) -> dict[str, Any]:
-        """Of all of them."""
-        return {"schedulers": [scheduler.state_dict() for scheduler in self._schedulers]}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Of all of them."""
-        for scheduler, saved in zip(self._schedulers, state["schedulers"], strict=True):
-            scheduler.load_state_dict(saved)
-
-
-def _present_rate(optimizer: Any, *_: int) -> float:
-    return next((float(group["lr"]) for group in groups_with_rate(optimizer)), nan)
 
 
 def _chosen_options(optimizer: Any, group: Mapping[str, Any]) -> dict[str, Any]:
@@ -209,14 +192,14 @@ def _chosen_options(optimizer: Any, group: Mapping[str, Any]) -> dict[str, Any]:
     return {name: group[name] for name in settings if name in group}
 
 
-def _callbacks_of(task: Task, scheduler: Any) -> list[Callback]:
+def _callbacks_of(task: Task) -> list[Callback]:
     callbacks = [*task.callbacks()]
     if others := [callback for callback in callbacks if not isinstance(callback, Callback)]:
         raise ModelError(
             f"callbacks() of the task {type(task).__name__} returned a {type(others[0]).__name__}: return objects "
             "whose class is derived from hpctrain.Callback"
         )
-    return callbacks if scheduler is None else [SchedulerSteps(one_or_more(scheduler)), *callbacks]
+    return callbacks
 
 
 def _train_loader(loader: Callable[..., TaskLoader], samples: TaskSamples, plan: Plan) -> TaskLoader:
