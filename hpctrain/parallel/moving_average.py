@@ -84,6 +84,18 @@ class MovingAverage:
             with synchronizer.state.consensus(whole_layers=False), self._replaced(seen, gathers=not self._is_local):
                 yield
 
+    def move_to_model(self) -> None:
+        """Replace the weights by the averages, after the last step. All ranks."""
+        plan = self._synchronizer.plan
+        if not any(plan.world.comm.gather_objects(self._averages is not None)):
+            return
+        with self._synchronizer.state.loading():
+            averages = self._common()
+            if not plan.weight_sync.on_demand:
+                self._write(averages, [bucket.weights for bucket in self._buckets], gathers=not self._is_local)
+            # Shards and master weights. Whole master weights follow the model by themselves, alike on all ranks.
+            self._write(averages, [] if plan.partition.is_whole else self._weights(), gathers=False)
+
     @contextmanager
     def _replaced(self, arrays: Sequence[Any], *, gathers: bool) -> Iterator[None]:
         """`gathers`: the arrays are whole buckets, of which each rank saves and provides its part."""

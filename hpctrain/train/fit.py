@@ -29,7 +29,8 @@ class FitResult:
     """What a completed job leaves.
 
     Attributes:
-        model: the trained one, which is still distributed: see `predict`, `state_dict` and `close`.
+        model: the trained one, which is still distributed: see `predict`, `state_dict` and `close`. With
+            `training.ema` it has the averaged weights, which were evaluated.
         summary: the content of summary.json.
         dir: the run directory.
     """
@@ -70,6 +71,8 @@ def fit(task: Task, *settings: str) -> FitResult:
         raise
     if run.summary["status"] == "preempted":
         raise SystemExit(Preempted.exit_code)
+    if trainer.average:
+        trainer.average.move_to_model()
     return FitResult(trainer.engine.module, run.summary, run.dir)
 
 

@@ -95,6 +95,13 @@ def test_the_loss_is_not_maximized(folder):
         fit(Maximum(), folder, 1)
 
 
+@pytest.mark.parametrize("setting", ["shard=none", "shard=parameters", "strategy=gossip", "strategy=parameter_server"])
+def test_the_result_has_the_average(setting, folder):
+    result = fit(Watched(), folder, 2, "training.ema=0.8", f"parallel.{setting}")
+    hpctrain.close(result.model)
+    assert loss_of(result.model) == pytest.approx(result.summary["final"]["test_loss"])
+
+
 @pytest.mark.parametrize(("kind", "shard"), [(ScheduleFree, "none"), (ScheduleFree, "parameters"), (Wrapped, "none")])
 def test_custom_optimizers_resume_and_save_what_was_evaluated(kind, shard, folder):
     expected = fit(kind(), folder / "whole", 3).summary["final"]["test_loss"]
