@@ -29,7 +29,7 @@ from hpctrain.parallel.axes import ModelAxes
 from hpctrain.parallel.divisible import Blocks, Stage
 from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
-from hpctrain.parallel.memory import why_not_sharded
+from hpctrain.parallel.optimizers.divisions import why_not_divided
 from hpctrain.parallel.parallelize import checkpoint_activations, split_model
 from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.precision import Precision
@@ -50,11 +50,11 @@ from hpctrain.train.tasks.torch_task_engine import on_device, upcast
 from hpctrain.train.tasks.torch_task_model import (
     checked_inputs,
     create_module,
-    groups_with_rate,
     optimizer_of,
     seeded,
     try_out,
 )
+from hpctrain.train.tasks.torch_task_rates import groups_with_rate
 from hpctrain.train.tasks.torch_task_samples import CollatedBatch, FirstSamples, TaskSamples
 from hpctrain.train.tasks.torch_task_stream import TaskStream
 from hpctrain.train.tasks.torch_terms import LossTerms
@@ -209,7 +209,8 @@ class TaskWorkload:
     @cached_property
     def _why_not_sharded(self) -> str:
         module = self._model.module
-        return why_not_sharded(module, optimizer_of(self._task, module, self._job.optimizer, self.training.dtype)[0])
+        optimizer, _ = optimizer_of(self._task, module, self._job.optimizer, self.training.dtype)
+        return why_not_divided(module, optimizer, "shard")
 
 
 class _LentModule:
