@@ -30,7 +30,7 @@ markdown_extensions:
 nav:
   - Start: [index.md, install.md, tutorial.md]
   - Use: [jobs.md, data.md, tasks.md, own_loop.md, pitfalls.md, pretrained.md, output.md, checkpoints.md, runs.md]
-  - Cluster: [slurm.md, failures.md, gpus.md, studies.md]
+  - Cluster: [rehearse.md, slurm.md, failures.md, gpus.md, studies.md]
   - Private data: [security.md, encryption.md, privacy.md]
   - Scale: [strategies.md, sharding.md, pipeline.md, tensor.md, domain.md, slow_networks.md, collectives.md, scale.md]
   - Migrate: [from_torchrun.md, from_horovod.md]

@@ -14,6 +14,7 @@ from hpctrain.version import __version__
 _COMMANDS = {
     "new": "write a job file, a task, a loop, a site profile or an example to start from",
     "train": "train what a job file describes",
+    "rehearse": "check that a job or a script gives the same result after a stop, and on one rank",
     "submit": "train as a Slurm job",
     "supervise": "train, and start the ranks again after a failure",
     "local": "start ranks of a program on this machine, without MPI",

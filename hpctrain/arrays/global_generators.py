@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -18,6 +18,18 @@ class Stateful:
 
     get: Callable[[], Any]
     set: Callable[[Any], object]
+
+
+class SeedWatcher(Protocol):
+    """Is told the name of each generator that `seed_generator` seeds."""
+
+    def before_seed(self, name: str) -> None: ...
+
+    def after_seed(self, name: str) -> None: ...
+
+
+SEED_WATCHERS: list[SeedWatcher] = []
+"""Empty outside of a rehearsal."""
 
 
 def global_generators() -> dict[str, Stateful]:
@@ -33,6 +45,8 @@ def global_generators() -> dict[str, Stateful]:
 
 def seed_generator(name: str, seed: int) -> None:
     """One of `global_generators`."""
+    for watcher in SEED_WATCHERS:
+        watcher.before_seed(name)
     if name == "python":
         random.seed(seed)
     elif name == "numpy":
@@ -41,6 +55,8 @@ def seed_generator(name: str, seed: int) -> None:
         sys.modules["torch"].default_generator.manual_seed(seed)
     else:
         sys.modules["torch"].cuda.manual_seed(seed)
+    for watcher in SEED_WATCHERS:
+        watcher.after_seed(name)
 
 
 @contextmanager

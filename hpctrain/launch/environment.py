@@ -101,6 +101,7 @@ _NO_LAUNCHER = Launcher("none", 0, 1, 0, 1)
 _OVERRIDE = "HPCTRAIN_LAUNCHER"
 
 SETTINGS = "HPCTRAIN_SETTINGS"
+REHEARSAL = "HPCTRAIN_REHEARSAL"
 JOB_TEXT = "HPCTRAIN_JOB_TEXT"
 LAUNCH = "HPCTRAIN_LAUNCH"  # the name of a supervisor, and the number of its launch
 _SUPERVISOR, _NODE_MEMORY = "HPCTRAIN_SUPERVISOR", "HPCTRAIN_NODE_MEMORY"
@@ -329,6 +330,11 @@ def given_settings(environ: Mapping[str, str] = os.environ) -> list[str]:
         return shlex.split(environ.get(SETTINGS, ""))
     except ValueError as error:
         raise SettingsError(f"{SETTINGS} cannot be read: {error}; write section.key=value as in a shell") from None
+
+
+def rehearsal_file(environ: Mapping[str, str] = os.environ) -> str:
+    """The file with the orders of `hpctrain rehearse`; empty outside of a rehearsal."""
+    return environ.get(REHEARSAL, "")
 
 
 def submitted_job_text(environ: MutableMapping[str, str] = os.environ) -> str | None:

@@ -27,6 +27,7 @@ from hpctrain.launch.environment import (
 )
 from hpctrain.launch.mismatch import check_before_start, check_world
 from hpctrain.launch.open_files import raise_open_files_limit
+from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.startup import Startup
 from hpctrain.layout.rank_group import RankGroup
 from hpctrain.resilience.fatal import end_for_lost_rank, end_world, end_world_on_exceptions
@@ -191,6 +192,8 @@ def join(
     watchdog = watchdog_of_process(comm.rank, comm.size, part)
     # A part of the ranks does not see the others that use its cores.
     tables = agreed_tuning(comm, file, len(affinities) > cores or (of is not None and preparation.crowded))
+    if (rehearsal := rehearsal_orders()) and rehearsal.through_host:
+        device_path = "staged"
     group = Group(comm, tables, watchdog.recorder, prove_cuda_aware, device_path)
     if of is not None and launcher.local_rank is not None and launcher.local_size:
         group.places_on_node.insert(0, (launcher.local_rank, launcher.local_size))

@@ -31,6 +31,7 @@ from hpctrain.security.keyring import Keyring
 
 if TYPE_CHECKING:
     from hpctrain.privacy.budget import PrivacyBudget
+    from hpctrain.run.observer import RunObserver
     from hpctrain.run.supervised import SupervisedRun
 
 log = logging.getLogger("hpctrain")
@@ -58,6 +59,7 @@ class RunState(ABC):
         self.checkpoint: Checkpoint | None = None  # that is continued
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.supervised: SupervisedRun | None = None
+        self.observer: RunObserver | None = None
         self.privacy: PrivacyBudget | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0

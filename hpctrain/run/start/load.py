@@ -16,9 +16,11 @@ from hpctrain.job.record import JobRecord, read_record
 from hpctrain.job.run_settings import is_of_scripts, script_job
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
+from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import Orders
 from hpctrain.run.start.decision import Start
 from hpctrain.run.start.evidence import check_has_credentials
+from hpctrain.run.start.rehearsed import rehearsed_command
 from hpctrain.run.start.request import Command, StartRequest
 from hpctrain.run.start.search import RunSearch
 from hpctrain.run_dir.moved_paths import with_present_paths
@@ -75,6 +77,8 @@ def load_command(
 
     `num_ranks`: how many a launcher has started, if there is one and it says so; `by_mpi`: whether it is one of MPI.
     """
+    if rehearsal := rehearsal_orders():
+        command = rehearsed_command(command, rehearsal)
     given = command.source()
     search = RunSearch(StartRequest.of(command, given), asks_backup=asks_backup)
     start = search.start()

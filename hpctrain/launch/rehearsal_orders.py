@@ -1,0 +1,55 @@
+"""What `hpctrain rehearse` asks of the ranks that it launches."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from hpctrain.launch.environment import rehearsal_file
+
+
+@dataclass(frozen=True)
+class RehearsalOrders:
+    """The orders for one launch.
+
+    Attributes:
+        folder: for the run directories and the recording.
+        steps: after which each run ends. The loop does not know this number, so its schedules stay as they are.
+        privacy_key: gives all launches of a private run the same samples and noise.
+        stop_run, stop_step: the run that gets a stop request, and the step; 0: none.
+        without_mesh: whether the settings of section `parallel` are dropped, for a run on one rank.
+        batch_size: the global batch that such a run keeps in spite of training.batch_per_rank.
+        is_control: whether torch's functions that depend on the division of a batch are turned off.
+        through_host: whether arrays on GPUs travel through host memory.
+    """
+
+    folder: str
+    steps: int
+    privacy_key: str
+    stop_run: str = ""
+    stop_step: int = 0
+    without_mesh: bool = False
+    batch_size: int = 0
+    is_control: bool = False
+    through_host: bool = False
+
+    @property
+    def recording(self) -> Path:
+        """The file to which rank 0 appends a line of JSON for each event."""
+        return Path(self.folder, "recording.jsonl")
+
+    def write(self) -> Path:
+        """Returns the file for the ranks. Each launch has a new one, since a node may have cached an old one."""
+        path = Path(self.folder, f"orders-{self.stop_run}-{self.stop_step}.json")
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        path.write_text(json.dumps(asdict(self)), encoding="utf-8")
+        return path
+
+
+def rehearsal_orders() -> RehearsalOrders | None:
+    """The orders for this process; None outside of a rehearsal."""
+    path = rehearsal_file()
+    if not path:
+        return None
+    return RehearsalOrders(**json.loads(Path(path).read_bytes()))

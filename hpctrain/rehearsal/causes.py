@@ -1,0 +1,105 @@
+"""The likely cause of a difference, from the objects that differ first."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hpctrain.base.formatting import listed
+from hpctrain.rehearsal.compare import RunDifference
+from hpctrain.rehearsal.recording import RecordedFacts, Recording
+
+THROUGH_HOST = (
+    'the direct path between the GPUs gives wrong values here. Train with device_path="staged", run hpctrain doctor, '
+    "and please report it."
+)
+_PLAIN_LOADER = "the batches do not come from run.loader(), which divides them among ranks and knows their position."
+
+
+def cause_in_repeat(differences: Sequence[RunDifference]) -> str:
+    """For two undisturbed runs."""
+    if differences[0].kind in ("samples", "batch_size"):
+        return "the data are made, split or ordered without a fixed seed. Derive every seed from run.seed."
+    return (
+        "a generator has no seed or one from the clock, or the script reads a file that its first run has written. "
+        "Derive every seed from run.seed."
+    )
+
+
+def cause_in_resume(differences: Sequence[RunDifference], reference: Recording) -> str:
+    """For a run that was stopped and resumed."""
+    kinds = {difference.kind for difference in differences}
+    if lost := [difference.name for difference in differences if difference.kind == "untracked"]:
+        arguments = ", ".join(f"{name}={name}" for name in lost)
+        return f"the checkpoint lacks {listed(lost)}. Add run.track({arguments})."
+    if "length" in kinds:
+        return "the end depends on a counter that is not tracked, or each launch opens another run, named by the time."
+    if "batch_size" in kinds:
+        return "the loop counts with enumerate() or a variable that starts again. Use loader.index and run.num_steps."
+    if "samples" in kinds:
+        return "the data set has state, or a generator, that is not tracked."
+    if "rate" in kinds or any(difference.name.endswith("last_epoch") for difference in differences):
+        return (
+            "the schedule follows a counter that is not tracked, or it is stepped where a resumed run skips or repeats "
+            "it. Step it before run.step(), or at the end of the epoch."
+        )
+    if "array" not in kinds:
+        return "a sum or a counter is not tracked, or is changed after run.step(). Keep it in a dict, and track that."
+    if not reference.steps[differences[0].place].batch_size:
+        return f"state is not tracked, or {_PLAIN_LOADER}"
+    if any(difference.name == "loss" for difference in differences):
+        return (
+            "the loss depends on a counter, a generator or a tensor that is not tracked, or on code after run.step()."
+        )
+    return (
+        "the update depends on what no checkpoint has: gradients that are kept across run.step(), enumerate() in "
+        "place of loader.index, a counter that is not tracked, or code after run.step()."
+    )
+
+
+def cause_on_one_rank(differences: Sequence[RunDifference], reference: Recording) -> str:
+    """For a run on one rank."""
+    kinds = {difference.kind for difference in differences}
+    if kinds & {"length", "batch_size"}:
+        return "the batch or the data depend on the number of ranks. Give run.loader() all data and the global batch."
+    if "rate" in kinds:
+        return "the learning rate depends on the number of ranks, although the global batch does not."
+    if "samples" in kinds:
+        return (
+            "the data or their seed depend on the rank: give all ranks the same data set. Or a collate function pads "
+            "or draws for the samples of its rank, in a way that changes the loss."
+        )
+    if not reference.steps[differences[0].place].batch_size:
+        return f"the loss is not that of run.mean(), or {_PLAIN_LOADER}"
+    if "array" not in kinds and not any(difference.name == "loss" for difference in differences):
+        return "the value is computed from the samples of one rank. Use run.sum() or run.mean()."
+    return (
+        "the loss is a sum or a mean over the samples of one rank, or is scaled by the number of ranks: use "
+        "run.mean(). Or only some ranks make an update, or a model was not passed to distribute()."
+    )
+
+
+def expected_on_one_rank(differences: Sequence[RunDifference], reference: Recording, alone: Recording) -> list[str]:
+    """What the runs were seen to use, up to this step, that explains these differences."""
+    place = differences[0].place
+    facts = reference.facts.get(place.run, RecordedFacts())
+    if facts.is_asynchronous:
+        return ["asynchronous updates"]
+    if facts.has_divided_stream and not (place.step == 1 and is_in_set_up(differences)):
+        return ["a divided stream"]
+    if is_in_set_up(differences):
+        return []
+    # One rank computes all layers, which rank 0 of a pipeline does not.
+    # Without a loader the beginning of the first step is not seen, so the second stands for it.
+    steps = [step for at, step in alone.steps.items() if at.run == place.run and at.step <= max(place.step, 2)]
+    reasons = list(facts.by_ranks)
+    if any(step.has_drawn for step in steps):
+        reasons.append("random numbers drawn by each rank")
+    statistics = [name for name in steps[0].arrays if name.endswith("running_mean")]
+    if any(steps[0].arrays[name] != steps[-1].arrays.get(name) for name in statistics):
+        reasons.append("BatchNorm")
+    return reasons
+
+
+def is_in_set_up(differences: Sequence[RunDifference]) -> bool:
+    """Whether the length, the batch size or the learning rate differs, which no layer and no noise explains."""
+    return any(difference.kind in ("length", "batch_size", "rate") for difference in differences)

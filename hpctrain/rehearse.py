@@ -1,0 +1,136 @@
+"""`python -m hpctrain.rehearse`: does a job or a script give the same result after a stop, and on one rank?"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+import signal
+import sys
+import tempfile
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from hpctrain.base.printable import say
+from hpctrain.errors import HpctrainError, InputError
+from hpctrain.job.arguments import Parser, at_least, positive
+from hpctrain.job.command_line import parse
+from hpctrain.job.load import load_job
+from hpctrain.launch.command import launch_command
+from hpctrain.launch.environment import LOCAL, SETTINGS, detect_launcher, slurm_nodes
+from hpctrain.launch.user_script import UserScript, split_script
+from hpctrain.rehearsal.experiment import Rehearsal
+from hpctrain.rehearsal.launches import RehearsedProgram, default_launcher
+from hpctrain.rehearsal.report import closing_lines, wrapped
+
+_DESCRIPTION = """\
+Check that a job or a script gives the same result when it is stopped and resumed, and on N ranks as on one. It makes
+short runs in temporary directories, and compares their samples, losses and tracked state:
+
+  python -m hpctrain.rehearse --ranks 4 jobs/digits_cnn.toml parallel.shard=optimizer
+  python -m hpctrain.rehearse --ranks 4 -- rain.py --lr 3e-4
+"""
+_EPILOG = "Exit codes: 0 the runs agree; 1 they differ, or one has failed; 2 bad input. See docs/rehearse.md."
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Rehearse, and print the result; return the exit code."""
+    try:
+        words, script = split_script(sys.argv[1:] if arguments is None else arguments)
+        return _rehearse(_parser().parse_intermixed_args(words), script)
+    except HpctrainError as error:
+        say(f"hpctrain: {error}", file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        say("hpctrain: the rehearsal was interrupted", file=sys.stderr)
+        return HpctrainError.exit_code
+
+
+def _parser() -> Parser:
+    parser = Parser("python -m hpctrain.rehearse", description=_DESCRIPTION, epilog=_EPILOG)
+    parser.add_argument("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
+    parser.add_argument("--ranks", type=positive, required=True, metavar="N")
+    parser.add_argument("--steps", type=at_least(4), default=40, metavar="K", help="of each run (default: 40)")
+    parser.add_argument(
+        "--launcher",
+        default="",
+        metavar="COMMAND",
+        help="local, or mpirun or srun with their options (default: mpirun; else srun in a Slurm job, or local)",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=positive,
+        default=300,
+        metavar="SECONDS",
+        help="without a step, after which a run counts as hung (default: 300)",
+    )
+    parser.add_argument("--keep", metavar="FOLDER", help="make the runs below this folder, and do not remove them")
+    return parser
+
+
+def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
+    program = _program(given, script)
+    folder = _new_folder(given.keep)
+    try:
+        say(f"Rehearsal of up to {given.steps} steps, from step 0, in {folder}")
+        say("The real run is not touched. Files that your own code writes are written, in every launch.")
+        if script and script.warning():
+            say("\n".join(wrapped(f"note: {script.warning()}")))
+        say("")
+        rehearsal = Rehearsal(program, given.ranks, given.steps, folder)
+        rows = []
+        for row in rehearsal.rows():
+            say(row)
+            rows.append(row)
+        say("\n".join(closing_lines(rows, rehearsal.notes)))
+        return int(any(row.is_failure for row in rows))
+    finally:
+        if not given.keep:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _program(given: argparse.Namespace, script: UserScript | None) -> RehearsedProgram:
+    launcher = _launcher(given.launcher)
+    if script:
+        settings = script.settings(given.job)
+        script.partial_job(settings)
+        replace(script, arguments=()).check(has_this_python=True)  # the arguments may have credentials
+        return RehearsedProgram(launcher, script.words, given.timeout, {SETTINGS: shlex.join(settings)})
+    if not given.job:
+        raise InputError("say what to rehearse: JOB.toml with its settings, or -- SCRIPT.py with its arguments")
+    request = parse(given.job)
+    load_job(request.job, request.overrides)
+    return RehearsedProgram(launcher, ["-m", "hpctrain.train", *given.job], given.timeout)
+
+
+def _launcher(text: str) -> list[str]:
+    outer = detect_launcher()
+    if outer.launched and outer.size != 1:
+        raise InputError(f"a rehearsal starts the ranks itself: run it once, without {outer.name}")
+    try:
+        launcher = shlex.split(text) or [default_launcher()]
+    except ValueError as error:
+        raise InputError(f"--launcher cannot be read: {error}; write it as in a shell") from None
+    program = launch_command(launcher)[0]
+    if program != LOCAL and not shutil.which(program):
+        raise InputError(f"the launcher {program} is not found: load its module, or use --launcher local")
+    return launcher
+
+
+def _new_folder(parent: str | None) -> Path:
+    """A folder that only this user can read."""
+    if not parent:
+        parent = "." if slurm_nodes() else tempfile.gettempdir()  # other nodes do not see this one's /tmp
+    try:
+        Path(parent).mkdir(parents=True, exist_ok=True)
+        return Path(tempfile.mkdtemp(prefix="rehearsal-", dir=parent)).resolve()
+    except OSError as error:
+        raise InputError(f"no folder can be made in {parent}: {error.strerror}; name another with --keep") from None
+
+
+if __name__ == "__main__":
+    for number in (signal.SIGTERM, signal.SIGHUP):  # these too must end the ranks and remove the folder
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    sys.exit(main())

@@ -1,0 +1,81 @@
+"""The parts of `hpctrain rehearse` that need no launch."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from hpctrain.launch.environment import REHEARSAL
+from hpctrain.launch.rehearsal_orders import RehearsalOrders
+from hpctrain.rehearsal.compare import compare, varying_names
+from hpctrain.rehearsal.experiment import planned_stops
+from hpctrain.rehearsal.recording import RecordedFacts, RecordedStep, Recording, StepId
+from hpctrain.rehearse import main
+from hpctrain.run.start.load import load_command
+from hpctrain.run.start.request import Command
+
+
+def recording(error=lambda step: 0.0, steps=20, **numbers):
+    """A run with epochs of 8 steps, whose updates have this relative error."""
+    made = Recording(facts={"run": RecordedFacts(ranks=2)})
+    weights = np.linspace(1, 2, 9)
+    for step in range(1, steps + 1):
+        weights = weights + 0.01 * (1 + error(step))
+        arrays = {"model/weight": weights.tolist()}
+        made.steps[StepId("run", step)] = RecordedStep((step - 1) // 8, 4, step, False, arrays, numbers, {})
+    return made
+
+
+def first_difference(comparison):
+    return comparison.differences[0].place.step, comparison.differences[0].name
+
+
+def test_rounding_that_grows_gradually_is_no_difference():
+    comparison = compare(recording(), recording(lambda step: 1e-6 * 2**step))
+    assert (comparison.differences, comparison.is_identical, comparison.blind_from.step) == ([], False, 16)
+
+
+def test_a_sudden_error_is_found_at_its_step():
+    assert first_difference(compare(recording(), recording(lambda step: 1e-6 + 0.1 * (step == 7)))) == (7, "model")
+
+
+def test_one_element_counts_only_where_the_same_bits_are_expected():
+    other = recording(lambda step: np.eye(9)[0] * (step == 5))
+    assert not compare(recording(), other).differences
+    assert first_difference(compare(recording(), other, expects_bits=True)) == (5, "model/weight")
+
+
+def test_a_shorter_run_and_a_lost_loss_differ():
+    assert first_difference(compare(recording(), recording(steps=12))) == (13, "the number of steps")
+    assert first_difference(compare(recording(loss=[1.0]), recording(loss=[np.nan]))) == (1, "loss")
+
+
+def test_a_time_may_vary_between_runs_but_no_loss():
+    assert varying_names(recording(time=[1], loss=[1]), recording(time=[2], loss=[2])) == {"time"}
+
+
+def test_stops_are_early_at_the_end_of_an_epoch_and_late():
+    assert [stop.step for stop in planned_stops(recording())] == [3, 8, 12]
+
+
+def test_the_settings_of_a_script_cannot_reach_the_real_run(tmp_path, monkeypatch):
+    monkeypatch.setenv(REHEARSAL, str(RehearsalOrders(str(tmp_path), 5, "key").write()))
+    real = ["run.dir=real", "run.resume=real/checkpoints/step", "checkpoint.backup=copies", 'run.metrics_to=["wandb"]']
+    job = load_command(Command(None, real, real)).job
+    assert Path(job.run.dir) == tmp_path / "run"
+    assert (job.run.resume, job.run.metrics_to, job.checkpoint.backup, job.training.max_steps) == ("auto", [], "", 0)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("", "say what to rehearse"),
+        ("-- missing.py", "missing.py is not found"),
+        ("training.epoch=1", "did you mean training.epochs"),
+        ("--steps 1 training.epochs=1", "at least 4"),
+        ("--launcher no-such-launcher training.epochs=1", "no-such-launcher is not found"),
+    ],
+)
+def test_bad_input_has_exit_code_2(arguments, words, capsys):
+    assert main(["--ranks", "2", *arguments.split()]) == 2
+    assert words in capsys.readouterr().err
