@@ -73,7 +73,7 @@ def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
     program = _program(given, script)
     folder = _new_folder(given.keep)
     try:
-        say(f"Rehearsal of up to {given.steps} steps, from step 0, in {folder}")
+        say(f"Rehearsal of about {given.steps} steps, from step 0, in {folder}")
         say("The real run is not touched. Files that your own code writes are written, in every launch.")
         if script and script.warning():
             say("\n".join(wrapped(f"note: {script.warning()}")))

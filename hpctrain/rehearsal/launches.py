@@ -141,6 +141,6 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 def _last_lines(log: Path) -> list[str]:
     """Without the boxes that Open MPI prints after the cause of a failure, unless there is nothing else."""
-    text = log.read_text(encoding="utf-8", errors="replace")
+    text = log.read_text(encoding="utf-8", errors="replace").replace("\0", "")  # Open MPI ends a box with that
     outside_boxes = re.sub(r"(?ms)^-{74}$.*?^-{74}$", "", text).strip()
     return [line for line in (outside_boxes or text).splitlines() if line.strip()][-_SHOWN_LINES:]

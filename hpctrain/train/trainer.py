@@ -127,7 +127,7 @@ class Trainer:
         self.best: BestCheckpoint | None = None
         self._plateaus = self._watch_metrics()
         # Also if ranks do not step together, because all of them need the result.
-        self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks)
+        self._all_evaluate = bool(self._plateaus or self.best or self.average or self.callbacks or self.run.observer)
 
     def _watch_metrics(self) -> Plateaus:
         """Raises SettingsError, on all ranks, for the name of a metric that the job does not have."""

@@ -6,6 +6,7 @@ import json
 import signal
 import sys
 from collections.abc import Mapping
+from math import isnan
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -67,6 +68,8 @@ class RehearsalRecorder:
         """See `RunObserver`."""
         run = self._run
         state = StateProbe(numbers={name: [float(value)] for name, value in record.metrics.items()})
+        if isnan(record.learning_rate):  # no optimizer has made a step in this launch yet
+            del state.numbers["learning_rate"]
         samples: set[int] = set()
         facts = self._facts()
         if not facts["is_asynchronous"]:  # else the other ranks are at other steps

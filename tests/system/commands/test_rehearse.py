@@ -82,6 +82,11 @@ MISTAKES = {
         RESUME,
         "step 7: loss",
     ),
+    "scheduler before the inner loop": (
+        {"scheduler.step()": "", "# epoch begins": "scheduler.step()"},
+        RESUME,
+        "skips or repeats",
+    ),
     "untracked EMA": (EMA, RESUME, "run.track(ema=ema)"),
     "untracked counter": (
         {"# set-up": "n = 1", "# updated": "n += 1", "run.mean(errors)": "run.mean(errors) * min(1, n / 9)"},
@@ -153,8 +158,8 @@ MISTAKES = {
             "# updated": "if run.world.rank == 0: model[0].weight.data.mul_(0.9)",
             "(model, optimizer)": "(model, optimizer, gradient_sync='replicated')",
         },
-        ONE,
-        "only some ranks",
+        FIRST,
+        "needs several ranks",
     ),
     "unseeded split": (
         {
@@ -183,7 +188,6 @@ CORRECT = {
         {"nn.Tanh()": "nn.Unflatten(1, (16, 1)), nn.Linear(1, 1), nn.Flatten(), nn.Softmax(1)"},
         "same",
     ),
-    "scheduler before the inner loop": ({"scheduler.step()": "", "# epoch begins": "scheduler.step()"}, "same"),
     "a copy for evaluations": (
         {
             "# before distribute": "twin = copy.deepcopy(model)",
@@ -325,9 +329,11 @@ def test_an_example_agrees(rehearse, repository, script):
     "job",
     [
         "my_task.toml parallel.pipeline=2",
-        "digits_cnn.toml",
-        "digits_gan.toml",
-        "digits_denoising.toml",
+        *(f"digits_{name}.toml" for name in ("autoencoder", "cnn", "denoising", "gan", "rnn")),
+        *(f"stdlib_{name}.toml --steps 6" for name in ("gpt", "lstm", "moe")),
+        "functions_tree.toml --steps 6",
+        "burgers_unet.toml --steps 6",
+        "pipeline_gpt.toml parallel.pipeline=2 --steps 6",
         "digits_mlp.toml model.engine=numpy training.batch_per_rank=32",
         "digits_mlp.toml parallel.tensor=2",
         "digits_mlp.toml training.precision=bf16_mixed",
