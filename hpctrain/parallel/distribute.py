@@ -16,6 +16,7 @@ from hpctrain.errors import SettingsError
 from hpctrain.job.loop_settings import check_arguments, load_loop_settings
 from hpctrain.job.settings import Comm, Parallel, Training
 from hpctrain.launch.environment import has_allocator_settings
+from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.world import init
 from hpctrain.parallel.checks.agreement import Description, agree, describe, describe_settings
 from hpctrain.parallel.local_parts import (
@@ -148,6 +149,8 @@ def distribute(
         return model, optimizer
 
     settings = load_loop_settings(arguments, "torch" if is_torch(model) else "numpy")
+    if (rehearsal := rehearsal_orders()) and rehearsal.without_mesh:
+        settings = (Parallel(), *settings[1:])
     given = None if has_own else placed
     synchronizer = distribute_with(
         model,

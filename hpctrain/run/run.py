@@ -29,6 +29,7 @@ from hpctrain.job.record import script_record
 from hpctrain.job.run_settings import RunSettings
 from hpctrain.launch.cores import set_threads
 from hpctrain.launch.environment import given_settings
+from hpctrain.launch.rehearsal_orders import rehearsal_orders
 from hpctrain.launch.supervision import current_orders, supervision
 from hpctrain.launch.user_key import keyring_of, run_keys
 from hpctrain.launch.world import World, joined_world
@@ -220,6 +221,11 @@ class Run(RunState):
                 self._until_the_end.callback(self.supervised.close)
                 if checkpoint and self.saver.is_from_snapshot:
                     self.supervised.saved_snapshot(checkpoint.step)
+            if rehearsal := rehearsal_orders():
+                from hpctrain.run.recording.recorder import RehearsalRecorder
+
+                recorder = self.observer = RehearsalRecorder(self, rehearsal)
+                self.at_end(recorder.close)
             self.startup.end("resume")
             if self._is_script:
                 self._begin_script()

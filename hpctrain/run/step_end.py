@@ -115,6 +115,8 @@ class StepEnd:
         )
         self._is_due_by_steps |= run.saver.is_due_by_steps(run.num_steps)
         self._reports.report(lambda reporter: reporter.keep_step(record))
+        if run.observer:
+            run.observer.on_step(record, self._loop.snapshots())
         return record
 
     def add_step(self, seconds: Mapping[str, float], samples: int) -> None:
@@ -130,6 +132,8 @@ class StepEnd:
         """Report results such as "test_loss", and keep them for the summary. `details` are only reported."""
         run = self._run
         run.final.update(results)
+        if run.observer:
+            run.observer.on_results(results)
         more = {**results, **details}
         record = EvaluationRecord(
             step=run.num_steps,
