@@ -113,7 +113,7 @@ def varying_names(first: Recording, second: Recording) -> set[str]:
 
 def _finite(elements: list[float]) -> np.ndarray:
     """Values that are not finite become large ones, so that they equal only themselves."""
-    return np.nan_to_num(np.array(elements), nan=3e100, posinf=1e100, neginf=-1e100)
+    return np.array(np.nan_to_num(elements, nan=3e100, posinf=1e100, neginf=-1e100))
 
 
 def _distances(first: Elements, second: Elements, ignored: Collection[str] = ()) -> dict[str, float]:

@@ -43,7 +43,7 @@ def global_values(
     replicas = np.repeat([*senders], [len(rows.places) for rows in senders.values()])
     start = int(np.argmax(replicas == local.replica)) if len(local.places) else 0
     num_copies = world.size // len(senders)
-    by_rank: torch.Tensor = _GatherRows.apply(values[: len(local.places)], world, local.is_first, start, num_copies)
+    by_rank: torch.Tensor = _GatherRows.apply(values[: len(local.places)], world, local.is_first, start, num_copies)  # type: ignore[no-untyped-call]
     return by_rank[to_device(torch.from_numpy(order), by_rank.device)]
 
 
@@ -101,7 +101,7 @@ class _GatherRows(torch.autograd.Function):
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
         # Gradients of weights are averaged, so training minimises the mean of the replicas' losses. A row has a part in
         # each of these losses, whether they are all the same or not.
-        total = _SumOfRanks.apply(gradient / ctx.num_copies, ctx.world)
+        total = _SumOfRanks.apply(gradient / ctx.num_copies, ctx.world)  # type: ignore[no-untyped-call]
         return total[ctx.local_rows], None, None, None, None
 
 
@@ -115,4 +115,4 @@ class _SumOfRanks(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        return _SumOfRanks.apply(gradient, ctx.world), None
+        return _SumOfRanks.apply(gradient, ctx.world), None  # type: ignore[no-untyped-call]

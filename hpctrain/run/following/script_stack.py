@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 from types import CodeType, FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from hpctrain.run.following.source_loops import SourceLoop, loops_at
@@ -101,7 +101,7 @@ class ScriptStack:
             for loop in line.around:
                 if loop.counter and loop.may_leave_out_rounds:
                     name, key = loop.counter
-                    value = _variable(frame, name)
+                    value = variables_of(frame).get(name, frame.f_globals.get(name))
                     if isinstance(value, dict):
                         value = value.get(key)
                     if isinstance(value, int):
@@ -145,13 +145,14 @@ def _describe(frame: FrameType, first_line: int) -> ScriptLine:
     )
 
 
-def _variable(frame: FrameType, name: str) -> object:
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """The local variables of a running function, which live no longer for having been read."""
     variables, code = frame.f_locals, frame.f_code
-    value = variables.get(name, frame.f_globals.get(name))
+    values = dict(variables)
     is_copy = isinstance(variables, dict) and code.co_flags & inspect.CO_OPTIMIZED
     if is_copy and not {"locals", "vars"} & {*code.co_names}:
         variables.clear()  # until Python 3.12 the frame keeps this copy, and with it models that the script deletes
-    return value
+    return values
 
 
 def _checksum(line: str) -> int:

@@ -119,7 +119,8 @@ class SourceLoop:
 def loops_at(filename: str, line: int) -> list[SourceLoop]:
     """The loops of the innermost function that contain a line, outermost first. None are known without the source."""
     node: ast.AST | None = _parse(filename)
-    scope, loops = node, []
+    scope = node
+    loops: list[SourceLoop] = []
     while node is not None:
         if isinstance(node, _SCOPES):
             scope, loops = node, []

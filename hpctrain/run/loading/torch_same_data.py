@@ -52,7 +52,7 @@ def _difference(dataset: Any, samples: list[Fields], world: Group) -> str:
     """Say how the first rank that differs from rank 0 does so; "" if none does. All ranks."""
     length = len(dataset)
     indices = _indices_checksum(dataset)
-    reference = world.comm.gather_objects((length, indices, samples) if world.rank == 0 else None)[0]
+    reference = world.comm.gather_objects((length, indices, [] if world.rank else samples))[0]
     difference = ""
     if length != reference[0]:
         difference = f"{length:,} samples, not {reference[0]:,}"
@@ -114,7 +114,7 @@ def _trial_copy(value: Any, depth: int, copies: dict[int, Any]) -> Any:
         copied = copy(value)
         for key, item in value.items():
             copied[key] = _trial_copy(item, depth - 1, copies)
-    elif hasattr(value, "__dict__") and type(value).__new__ is object.__new__:
+    elif hasattr(value, "__dict__") and type(value).__new__ is object.__new__:  # type: ignore[comparison-overlap]
         if hasattr(type(value), "__del__"):
             raise TypeError("a copy would close the files of the original")
         copied = copies[id(value)] = object.__new__(type(value))

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.run.following.script_stack import variables_of
 from hpctrain.run.saving.stateful import stateful
 from hpctrain.run.saving.tracked_model import tracked_model
 
@@ -22,7 +23,7 @@ def untracked_states(tracked: Iterable[Any]) -> dict[str, Any]:
     variables: dict[str, Any] = {}
     for frame, _ in walk_stack(None):
         if not frame.f_globals.get("__name__", "").startswith("hpctrain."):
-            variables = {**frame.f_locals, **variables}
+            variables = {**variables_of(frame), **variables}
     known = {id(thing) for thing in tracked}
     states = {}
     for name, thing in variables.items():
