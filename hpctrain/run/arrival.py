@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpctrain.run.following.pass_log import PassLog
-from hpctrain.run.following.saved_passes import SavedPass
+from hpctrain.run.following.saved_pass import SavedPass
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.saving.set_up_edits import SetUpEdits
 from hpctrain.run.saving.tracked import TrackedState
@@ -126,7 +126,7 @@ class LoopArrival:
                 self._target = None
             elif self._target[0] != "unknown":
                 self._note_skipped()
-                self._passes.skip_steps()
+                self._passes.pending.offer_again()
                 self._position.restore_counts()
         try:
             yield

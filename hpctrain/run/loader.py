@@ -78,7 +78,7 @@ class RunLoader:
                     with loop.served.serving(current):
                         yield batch.data
                     if loop.run.num_steps != num_steps and current.feed.is_shared:
-                        loop.end_batch(current)
+                        loop.end_batch()
                     is_alone = is_alone is not False and traffic.seconds == before
             loop.draws.end_pass(current, is_together=current.is_open and current.feed.is_shared)
         finally:

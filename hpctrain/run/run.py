@@ -52,11 +52,12 @@ from hpctrain.run.saving.checkpoint_saver import CheckpointSaver, Found, find_ch
 from hpctrain.run.saving.keep_best import BestCheckpoint
 from hpctrain.run.saving.quick_stop import QuickStop
 from hpctrain.run.saving.tracked import TrackedState
-from hpctrain.run.script_loop import MOST_VALUES, ScriptLoop
+from hpctrain.run.script_loop import ScriptLoop
 from hpctrain.run.session import Session
 from hpctrain.run.start.load import load_command
 from hpctrain.run.start.request import Command
 from hpctrain.run.step_end import StepEnd
+from hpctrain.run.step_vote import MOST_VALUES
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.transaction import StartTransaction
 from hpctrain.run.usage.flops import ModelFlops

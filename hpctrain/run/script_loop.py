@@ -11,12 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, isfinite, nan
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from weakref import WeakKeyDictionary
-from zlib import crc32
 
 import numpy as np
 
 from hpctrain.errors import ModelError, Preempted, SettingsError
-from hpctrain.parallel.data.execution_mode import Synchronous
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
@@ -27,7 +25,7 @@ from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
-from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas, other_batches_error
+from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas
 from hpctrain.run.log_comparison import LogComparison
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
@@ -36,18 +34,14 @@ from hpctrain.run.run_state import RunState
 from hpctrain.run.saving.checkpoint_saver import Snapshots
 from hpctrain.run.saving.tracked import LOOP
 from hpctrain.run.step_end import StepEnd
+from hpctrain.run.step_vote import StepVote
 from hpctrain.run.summary import facts_of_world, summary_of_model
-from hpctrain.run.votes import agree
 
 if TYPE_CHECKING:
     import torch
 
 
-MOST_VALUES = 60
-"""In one call of `run.step`."""
-
 _MOST_SAMPLERS = 64  # that are saved; each keeps its data set in memory
-_PLACES = [*map(str, range(MOST_VALUES))]  # a vote has the same length whatever a rank passes
 
 
 class LoopPrivacy(Protocol):
@@ -93,7 +87,7 @@ class ScriptLoop:
         self._step_end = step_end
         self._step_end.follow(self)
         self._step_end.mark_loaded()
-        self._all_ranks = Synchronous(run.world, run.world)
+        self._step_vote = StepVote(run.world)
         self.private: LoopPrivacy | None = None
         self._num_epochs = self._total_steps = self._num_weights = 0
         self._steps_per_epoch = 0
@@ -289,7 +283,7 @@ class ScriptLoop:
         if current.feed.drives:
             self.arrival.begin_set_up()
 
-    def end_batch(self, current: LoaderPass) -> None:
+    def end_batch(self) -> None:
         """The script asks for the next one, and has made a step since it got the last."""
         self._keep_best("batch")
         if self._places.is_waiting and self._may_save:
@@ -384,7 +378,7 @@ class ScriptLoop:
                 f"the run cannot be continued with other data or batches: it was trained on {missing[0]}, and now on "
                 f"{missing[1]}. {advice}"
             )
-        self.passes.end_resuming()
+        self.passes.pending.end_resuming()
         self.run.tracked.end_restoring()
         self.arrival.end()
 
@@ -407,30 +401,10 @@ class ScriptLoop:
         self._reports.begin(self.info())
 
     def _vote(self, values: Mapping[str, float], weight: int, read: Sequence[LoaderPass] = ()) -> dict[str, float]:
-        """Agree on stops and saves; returns the means of the values over ranks, which count with their `weight`."""
-        run, names = self.run, sorted(values)
-        checksum = crc32(" ".join(names).encode())
-        totals = dict.fromkeys(_PLACES, 0.0)
-        if weight:
-            totals.update(zip(_PLACES, (values[name] * weight for name in names), strict=False))
-        drawn = sum(one.batch.checksum for one in read if one.batch)
-        totals.update(names=checksum, drawn=drawn, passes=len(read), squares=len(read) ** 2)
-        agreed = agree(self._all_ranks, MetricSums(totals, weight), self._step_end.votes())
-        if agreed.sums.metrics["names"] != checksum * run.world.size:
-            raise ModelError(
-                f"run.step() got {', '.join(names) or 'no values'} here, and others on another rank: pass the same "
-                "names on all ranks, or use run.log() for what only rank 0 has"
-            )
-        sums = agreed.sums.metrics
-        if sums["passes"] ** 2 == sums["squares"] * run.world.size:  # no rank has read from a loader alone
-            if sums["drawn"] != drawn * run.world.size:
-                raise other_batches_error("the sampler")
-            for one in read:
-                one.feed.is_shared = True
-        self._step_end.accept(agreed.votes)
-        self.is_over = self.is_over or agreed.votes.end
-        means = dict(zip(names, agreed.sums.means().values(), strict=False))
-        return {name: means[name] for name in values}
+        means, votes = self._step_vote.exchange(values, weight, self._step_end.votes(), read)
+        self._step_end.accept(votes)
+        self.is_over = self.is_over or votes.end
+        return means
 
     def _add_to_epoch(self, means: Mapping[str, float], weight: int) -> None:
         epoch = self.position.phase, self.position.epoch

@@ -13,7 +13,8 @@ from typing import Any
 
 from hpctrain.run.following.batch_window import BatchWindow
 from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
-from hpctrain.run.following.saved_passes import PendingPasses, SavedPass
+from hpctrain.run.following.pending_passes import PendingPasses
+from hpctrain.run.following.saved_pass import SavedPass
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import LoadedBatch
@@ -37,15 +38,14 @@ class PassLog:
         self.active: list[LoaderPass] = []
         self.stepped: list[LoaderPass] = []
         self.num_uses = self._num_steps = 0
-        self.has_stepped = self._has_resumed = False
+        self.has_stepped = False
         self._passes: list[LoaderPass] = []
         self._new: list[LoaderPass] = []  # since the last step
         self._just_ended: list[LoaderPass] = []
         self.step_loops: set[SourceLoop] = set()
         self._loaders: dict[str, list[str]] = {}  # their names, by description
         self._num_loaders: Counter[str] = Counter()
-        self._pending = PendingPasses()
-        self._taken: dict[SavedPass, LoaderPass] = {}  # the open ones, until the first step
+        self.pending = PendingPasses()
         self._ends_with_epoch: dict[int, bool] = {}  # what earlier epochs have shown, by `Feed.caller`
 
     @property
@@ -59,9 +59,9 @@ class PassLog:
 
     @property
     def num_finished(self) -> int:
-        """The loops over loaders that have made steps in this section, and have ended."""
+        """The loops over loaders that have made steps in this section, and ended before the newest pass."""
         section = self._position.section
-        return sum(one.feed.drives and not one.is_open and one.feed.section == section for one in self._passes)
+        return sum(one.feed.drives and not one.is_open and one.feed.section == section for one in self._passes[:-1])
 
     def is_in_pass(self) -> bool:
         """Whether the script is in a loop over a loader, or in one that makes steps."""
@@ -88,27 +88,20 @@ class PassLog:
                     break
                 if one in entries and one.feed.is_shared:
                     entries[one].loads = "generators"
-        return [*entries.values(), *(saved for saved in self._pending.passes if saved not in self._taken)]
+        return [*entries.values(), *self.pending.untaken]
 
     def state_dict(self) -> dict[str, Any]:
         return {"passes": [saved.state_dict() for saved in self.saved()], "ends_with_epoch": self._ends_with_epoch}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._pending = PendingPasses(state["passes"], (state["phase"], state["is_inside"]))
+        self.pending = PendingPasses(state["passes"], (state["phase"], state["is_inside"]))
         self._ends_with_epoch = dict(state.get("ends_with_epoch", {}))
 
     def missing(self) -> tuple[str, str] | None:
         """If training goes on without the data that it had: the descriptions of those, and of the present ones."""
-        for saved in () if self._taken or self._has_resumed else self._pending.passes:
-            is_begun_anew = any((one.source, one.loader) == (saved.source, saved.loader) for one in self.open_passes)
-            is_needed = saved.loads == "all" or not saved.sites or saved.source not in self._loaders or is_begun_anew
-            if saved.is_open and saved.num_batches and is_needed:
-                return saved.source, self._passes[-1].source if self._passes else "no loader of the run"
+        if saved := self.pending.missing(self.open_passes, self._loaders):
+            return saved.source, self._passes[-1].source if self._passes else "no loader of the run"
         return None
-
-    def skip_steps(self) -> None:
-        """The script skips a loop over `run.steps`. Iterators that it has prepared may not be the saved ones."""
-        self._pending.passes += [saved for saved in self._taken if saved not in self._pending.passes]
 
     # Loaders and their passes
 
@@ -142,9 +135,7 @@ class PassLog:
             self._deactivate(previous)
         else:
             saved = self._take_saved(current)
-        if saved:
-            self._resume(current, saved)
-        else:
+        if saved is None:
             current.key = feed.next_keys.pop(0) if feed.next_keys else self._position.next_key(source)
         if call.innermost.site not in feed.sites:
             feed.sites.append(call.innermost.site)
@@ -170,31 +161,13 @@ class PassLog:
 
     def _take_saved(self, current: LoaderPass) -> SavedPass | None:
         others = {*self._loaders[current.source]} - {current.loader} if current.loader else set()
-        feed, call = current.feed, current.call
-        while saved := self._pending.take(current.source, others, feed.section, call, feed.caller, current.rounds):
-            is_renewal = _is_retry() or (call.innermost.callee == "iter" and self._position.step_loops & {*call.around})
-            is_empty = not saved.is_open or saved.num_batches == current.length
-            if not (is_renewal and saved.has_steps and is_empty):  # the script expects a batch of a renewed iterator
-                return saved
-        return None
-
-    def _resume(self, current: LoaderPass, saved: SavedPass) -> None:
-        current.key = saved.key
-        if not (saved.is_open or saved.has_steps):
-            return
-        current.num_batches, current.state = saved.num_batches, saved.state
-        current.has_steps, current.is_open, current.last_step = saved.has_steps, saved.is_open, saved.last_step
-        feed = current.feed
-        feed.sites = [site for site in saved.sites if site.exists()]
-        feed.is_shared = saved.is_shared
-        feed.next_keys = [*saved.next_keys]
-        feed.ends_with_epoch = saved.ends_with_epoch
-        feed.drives = saved.drives and not saved.is_open
-        if saved.is_open and not self._has_resumed:
-            if earlier := self._taken.get(saved):
-                self._passes = [one for one in self._passes if one.feed is not earlier.feed]
-                self.active = [one for one in self.active if one.feed is not earlier.feed]
-            self._taken[saved] = current
+        call = current.call
+        is_renewal = _is_retry() or (call.innermost.callee == "iter" and self._position.step_loops & {*call.around})
+        saved = self.pending.find(current, others, needs_batch=bool(is_renewal))
+        if saved and (earlier := self.pending.hand_over(saved, current)):
+            self._passes = [one for one in self._passes if one.feed is not earlier.feed]
+            self.active = [one for one in self.active if one.feed is not earlier.feed]
+        return saved
 
     def add_batch(self, current: LoaderPass, batch: LoadedBatch) -> None:
         feed, epoch = current.feed, self._position.phase_and_epoch
@@ -223,15 +196,8 @@ class PassLog:
             if feed.epoch != self._position.phase_and_epoch and self._position.is_inside:
                 self._ends_with_epoch.setdefault(feed.caller, True)
                 self._passes = [one for one in self._passes if one is not current]
-            self._undo_look(current)
+            self.pending.undo_look(current)
         self._deactivate(current)
-
-    def _undo_look(self, current: LoaderPass) -> None:
-        """An edited script may look at one batch before it trains."""
-        for saved, taker in self._taken.items():
-            is_look = not (current.feed.headers or current.call.innermost.site in saved.sites)
-            if taker is current and is_look and saved not in self._pending.passes:
-                self._pending.passes.append(saved)
 
     def _deactivate(self, current: LoaderPass) -> None:
         self.active = [one for one in self.active if one is not current]
@@ -264,13 +230,6 @@ class PassLog:
         self._num_steps += 1
         self.has_stepped = True
         return used
-
-    def end_resuming(self) -> None:
-        """Only iterators that the script has not needed yet are still to come."""
-        self._pending.passes = [saved for saved in self._pending.passes if saved.is_open and saved not in self._taken]
-        for saved in self._pending.passes:
-            saved.loads = "nothing"
-        self._taken, self._has_resumed = {}, True
 
     def _find_step_loops(self) -> None:
         around = self._stack.call().around
@@ -311,7 +270,7 @@ class PassLog:
     def end_epoch(self) -> None:
         """Iterators that are still open may go on in the next one, or be replaced."""
         self.begin_section()
-        self._pending.passes = [saved for saved in self._pending.passes if not saved.ends_with_epoch]
+        self.pending.end_epoch()
         may_replace = any(loop.may_create_iterators for loop in self._position.epoch_loops)
         for one in self.active:
             feed, line = one.feed, one.call.innermost

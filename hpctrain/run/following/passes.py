@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from hpctrain.run.following.batch_window import BatchWindow
 from hpctrain.run.following.read_ahead import MOST_AHEAD, ReadAhead
-from hpctrain.run.following.saved_passes import SavedPass, Section
+from hpctrain.run.following.saved_pass import SavedPass, Section
 from hpctrain.run.following.script_stack import ScriptCall, Site
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import LoadedBatch
@@ -123,6 +123,18 @@ class LoaderPass:
 
     def is_over_same_loader(self, other: LoaderPass) -> bool:
         return (self.source, self.loader) == (other.source, other.loader)
+
+    def resume(self, saved: SavedPass) -> None:
+        """A finished pass without steps is repeated."""
+        self.key = saved.key
+        if not (saved.is_open or saved.has_steps):
+            return
+        self.num_batches, self.state = saved.num_batches, saved.state
+        self.has_steps, self.is_open, self.last_step = saved.has_steps, saved.is_open, saved.last_step
+        feed = self.feed
+        feed.sites = [site for site in saved.sites if site.exists()]
+        feed.next_keys = [*saved.next_keys]
+        feed.drives, feed.is_shared, feed.ends_with_epoch = saved.drives, saved.is_shared, saved.ends_with_epoch
 
     def saved(self, num_unused: int) -> SavedPass:
         """As it was before its feed read the last `num_unused` batches, which may be an earlier pass."""

@@ -66,8 +66,8 @@ class ReadAhead:
     def _compare_requests(self, reads: list[tuple[ScriptCall, int]], loops: Collection[SourceLoop]) -> None:
         first_call = reads[0][0]
         consumer = _consumer(first_call, loops)
-        requests = groupby((_consumer(call, loops), clock) for call, clock in reads)
-        first, *later = (len([*group]) for (lines, _), group in requests if lines == consumer)
+        requests = groupby((_consumer(call, loops)[-1].site, clock) for call, clock in reads)
+        first, *later = (len([*group]) for (site, _), group in requests if site == consumer[-1].site)
         header = consumer[-1].header_of
         has_queue = not all(line.passes_on for line in first_call.lines[len(consumer) :])
         has_queue = has_queue or bool(header and header.calls("pairwise"))

@@ -1,0 +1,103 @@
+"""`PendingPasses`: finds the pass of the checkpoint that a resumed script means when it iterates over a loader."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from hpctrain.run.following.passes import LoaderPass
+from hpctrain.run.following.saved_pass import SavedPass, Section
+from hpctrain.run.following.script_stack import ScriptCall, Site
+
+
+class PendingPasses:
+    """Until training goes on, an open pass can be taken from an iterator that turns out not to be the saved one."""
+
+    def __init__(self, states: Iterable[Mapping[str, Any]] = (), section: Section = (0, False)) -> None:
+        """`section` is that of the checkpoint."""
+        self._section = section
+        self._offered = []
+        self._takers: dict[SavedPass, LoaderPass] = {}
+        self._has_resumed = False
+        for state in states:
+            sites = [Site(*site) for site in state.get("sites", ())]
+            self._offered.append(SavedPass(**{"section": section, "loads": "generators", **state, "sites": sites}))
+
+    @property
+    def untaken(self) -> list[SavedPass]:
+        return [saved for saved in self._offered if saved not in self._takers]
+
+    def find(self, current: LoaderPass, other_loaders: Collection[str], *, needs_batch: bool) -> SavedPass | None:
+        """None for a pass that the earlier run had not begun. `needs_batch`: whether the script would fail without."""
+        while saved := self._best_for(current, other_loaders):
+            self._offered.remove(saved)
+            is_empty = saved.has_steps and (not saved.is_open or saved.num_batches == current.length)
+            if not (needs_batch and is_empty):
+                return saved
+        return None
+
+    def _best_for(self, current: LoaderPass, other_loaders: Collection[str]) -> SavedPass | None:
+        call, section = current.call, current.feed.section
+        fitting = [
+            saved
+            for saved in self._offered
+            if saved.source == current.source
+            and saved.loader not in other_loaders
+            and (saved.section == section or (saved.is_open and _is_reached(self._section, section)))
+        ]
+        # An evaluation must not take the pass of the training. But a line may be edited, or depend on rank or flags.
+        of_site = [saved for saved in fitting if call.innermost.site in saved.sites]
+        fitting = of_site or [saved for saved in fitting if _may_move(saved, call)]
+        fitting = [saved for saved in fitting if current.rounds and saved.rounds == current.rounds] or fitting
+        if fitting and not fitting[0].is_open:
+            return fitting[0]
+        still_open = [saved for saved in fitting if saved.is_open]
+        return max(still_open, key=lambda saved: (saved.caller == current.feed.caller, saved.last_step), default=None)
+
+    def hand_over(self, saved: SavedPass, current: LoaderPass) -> LoaderPass | None:
+        """Let the current pass go on from the saved one. Returns the pass that had taken it before."""
+        current.resume(saved)
+        earlier = self._takers.get(saved)
+        if saved.is_open and not self._has_resumed:
+            self._takers[saved] = current
+        return earlier
+
+    def offer_again(self) -> None:
+        """The script skips a loop, so the iterators that it has prepared may not be the saved ones."""
+        self._offered += [saved for saved in self._takers if saved not in self._offered]
+
+    def undo_look(self, dropped: LoaderPass) -> None:
+        """An edited script may look at one batch before it trains."""
+        for saved, taker in self._takers.items():
+            is_look = not (dropped.feed.headers or dropped.call.innermost.site in saved.sites)
+            if taker is dropped and is_look and saved not in self._offered:
+                self._offered.append(saved)
+
+    def missing(self, open_passes: Sequence[LoaderPass], sources: Collection[str]) -> SavedPass | None:
+        """The open pass that training should have gone on with. `sources` describe the loaders of the script."""
+        if self._takers or self._has_resumed:
+            return None
+        for saved in self._offered:
+            is_begun_anew = any((one.source, one.loader) == (saved.source, saved.loader) for one in open_passes)
+            is_needed = saved.loads == "all" or not saved.sites or saved.source not in sources or is_begun_anew
+            if saved.is_open and saved.num_batches and is_needed:
+                return saved
+        return None
+
+    def end_resuming(self) -> None:
+        """Only iterators that the script has not needed yet are still to come."""
+        self._offered = [saved for saved in self.untaken if saved.is_open]
+        for saved in self._offered:
+            saved.loads = "nothing"
+        self._takers, self._has_resumed = {}, True
+
+    def end_epoch(self) -> None:
+        self._offered = [saved for saved in self._offered if not saved.ends_with_epoch]
+
+
+def _is_reached(target: Section, section: Section) -> bool:
+    return (section[0], not section[1]) >= (target[0], not target[1])
+
+
+def _may_move(saved: SavedPass, call: ScriptCall) -> bool:
+    return (saved.drives and bool(call.headers)) or not saved.sites or not all(site.exists() for site in saved.sites)
