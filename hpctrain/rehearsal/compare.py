@@ -85,7 +85,9 @@ def compare(
         # Samples alone prove nothing: a batch may be padded to the longest sample of its rank.
         if differences and step.samples != other_step.samples:
             differences.insert(0, RunDifference(place, "samples", "the samples"))
-        if step.batch_size != other_step.batch_size:
+        # If a loop reads ahead, the size of the first batches after a stop is a guess.
+        is_guess = place.moved(-1) in other.stops or place.moved(-2) in other.stops
+        if step.batch_size != other_step.batch_size and (differences or not is_guess):
             sizes = f"{other_step.batch_size} instead of {step.batch_size}"
             differences.insert(0, RunDifference(place, "batch_size", "the batch size", sizes))
         if differences:

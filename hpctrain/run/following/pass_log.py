@@ -37,7 +37,7 @@ class PassLog:
         self._stack = stack
         self.active: list[LoaderPass] = []
         self.stepped: list[LoaderPass] = []
-        self.num_uses = self._num_steps = 0
+        self.num_uses = self._uses_at_step = self._num_steps = 0
         self.has_stepped = False
         self._passes: list[LoaderPass] = []
         self._new: list[LoaderPass] = []  # since the last step
@@ -80,7 +80,7 @@ class PassLog:
                 if not feed.ends_with_epoch:
                     entries[one] = one.saved(feed.ahead.in_iterator)
             elif is_active or one.steps_loop in (0, self._position.steps_loop):
-                entries[one] = one.saved(feed.num_left if is_active else 0)
+                entries[one] = one.saved(feed.num_unused if is_active else 0)
         if self.has_stepped and not self._position.steps_loop:
             for one in self.open_passes:
                 if one in entries and one.feed.drives:
@@ -196,7 +196,7 @@ class PassLog:
             if feed.epoch != self._position.phase_and_epoch and self._position.is_inside:
                 self._ends_with_epoch.setdefault(feed.caller, True)
                 self._passes = [one for one in self._passes if one is not current]
-            self.pending.undo_look(current)
+            self.pending.take_back(current)
         self._deactivate(current)
 
     def _deactivate(self, current: LoaderPass) -> None:
@@ -215,11 +215,11 @@ class PassLog:
                 self._deactivate(one)  # an evaluation
                 continue
             if feed.ahead.is_watching:
-                feed.ahead.add_step(self.step_loops)
+                feed.ahead.add_step(self._stack.call(), self.step_loops)
             if feed.num_read:
                 one.last_step = step
             one.has_steps, one.steps_loop = True, self._position.steps_loop
-            used[one] = feed.end_step(is_open=one.is_open)
+            used[one] = feed.end_step(self.num_uses - self._uses_at_step, is_open=one.is_open)
             if not (one.is_open or feed.num_left) and feed.ahead.is_known:
                 self._deactivate(one)
         self._forget_inner_passes()
@@ -228,6 +228,7 @@ class PassLog:
                 one.feed.release()
         self._just_ended = []
         self._num_steps += 1
+        self._uses_at_step = self.num_uses
         self.has_stepped = True
         return used
 

@@ -61,23 +61,31 @@ class Feed:
         self.num_read += 1
         self._samples_read = (self._samples_read[0] + batch.global_size, self._samples_read[1] + batch.num_samples)
 
-    def end_step(self, *, is_open: bool) -> UsedBatches:
-        """Returns what the step has used."""
-        used = (self.num_read, *self._samples_read)
-        if num_ahead := self.ahead.count:
-            if is_open:
-                num_used = self.num_read if self.num_left or self.ahead.in_iterator else self.num_read - num_ahead
-                self._num_per_step = num_used or self._num_per_step
-            else:
-                num_waiting = self.num_left + self.num_read
-                num_used = min(self._num_per_step, num_waiting)
-                num_ahead = num_waiting - num_used
-            batches = [*reversed(self.window.recent)][num_ahead : num_ahead + num_used]
-            used = (num_used, sum(one.global_size for one in batches), sum(one.num_samples for one in batches))
-        self.num_left, self.num_read, self._samples_read = num_ahead, 0, (0, 0)
-        while not self.ahead.is_watching and len(self.marks) > num_ahead:
+    @property
+    def num_unused(self) -> int:
+        """The batches that a resumed script must read again."""
+        return self.num_left + min(self.num_read, self.ahead.after_step)
+
+    def end_step(self, num_uses: int, *, is_open: bool) -> UsedBatches:
+        """Returns what a step with this many means or sums has used."""
+        ahead, num_waiting = self.ahead, self.num_left + self.num_read
+        if not ahead.is_known and (self.window.has_queue or ahead.before_loop):
+            num_used = max(num_uses, 1) if self.num_read or not is_open else 0
+            self.num_left = max(num_waiting - num_used, 0)  # a guess, while saves wait
+        elif is_open or not ahead.count:
+            self.num_left = ahead.count
+            self._num_per_step = max(min(self.num_read, num_waiting - ahead.count), 1)
+        else:
+            self.num_left = max(num_waiting - self._num_per_step, 0)
+        used = UsedBatches(self.num_read, *self._samples_read)
+        if self.num_left or num_waiting > self.num_read:
+            batches = [*reversed(self.window.recent)][self.num_left : num_waiting]
+            num_samples = sum(batch.global_size for batch in batches)
+            used = UsedBatches(len(batches), num_samples, sum(batch.num_samples for batch in batches))
+        self.num_read, self._samples_read = 0, (0, 0)
+        while not ahead.is_watching and len(self.marks) > self.num_left:
             self.marks.popleft()  # the state of a stream may be large
-        return UsedBatches(*used)
+        return used
 
     def release(self) -> None:
         """Drop what is only needed while the script has its batches."""

@@ -66,12 +66,14 @@ class PendingPasses:
         """The script skips a loop, so the iterators that it has prepared may not be the saved ones."""
         self._offered += [saved for saved in self._takers if saved not in self._offered]
 
-    def undo_look(self, dropped: LoaderPass) -> None:
-        """An edited script may look at one batch before it trains."""
-        for saved, taker in self._takers.items():
+    def take_back(self, dropped: LoaderPass) -> None:
+        """The script has let go of an iterator: one of a skipped loop, or one with which an edit looks at a batch."""
+        for saved, taker in [*self._takers.items()]:
             is_look = not (dropped.feed.headers or dropped.call.innermost.site in saved.sites)
-            if taker is dropped and is_look and saved not in self._offered:
-                self._offered.append(saved)
+            if taker.feed is dropped.feed and (is_look or saved in self._offered):
+                del self._takers[saved]
+                self._offered = [*(other for other in self._offered if other is not saved), saved]
+                dropped.has_steps = False
 
     def missing(self, open_passes: Sequence[LoaderPass], sources: Collection[str]) -> SavedPass | None:
         """The open pass that training should have gone on with. `sources` describe the loaders of the script."""

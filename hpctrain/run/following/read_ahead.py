@@ -22,13 +22,14 @@ class ReadAhead:
 
     Attributes:
         before_loop: the number of batches that the script read before its loop.
+        after_step: the number of those that the loop replaces only after `run.step`.
         in_iterator: the number that an iterator between loader and loop holds back.
         is_known: False if the next steps must show those numbers.
         is_irregular: whether the script may as well have dropped these batches.
     """
 
     def __init__(self) -> None:
-        self.before_loop = self.in_iterator = 0
+        self.before_loop = self.after_step = self.in_iterator = 0
         self.is_known = True
         self.is_irregular = False
         self._reads: list[tuple[ScriptCall, int]] = []
@@ -36,7 +37,7 @@ class ReadAhead:
 
     @property
     def count(self) -> int:
-        return self.before_loop + self.in_iterator
+        return self.before_loop - self.after_step + self.in_iterator
 
     @property
     def is_watching(self) -> bool:
@@ -52,14 +53,19 @@ class ReadAhead:
         self._reads = []
         self.is_known = True
 
-    def add_step(self, loops: Collection[SourceLoop]) -> None:
+    def add_step(self, step: ScriptCall, loops: Collection[SourceLoop]) -> None:
         """A step was made in these loops."""
         self._num_steps += 1
         inside = [(call, clock) for call, clock in self._reads if {*call.around, *call.headers} & {*loops}]
         if self._num_steps == 1 and loops:
             self.before_loop = len(self._reads) - len(inside)
+        if self._num_steps == 2:
+            self.after_step = min(sum(call.comes_after(step) for call, _ in inside), self.before_loop)
+            self.is_known = True
         if inside:
             self._compare_requests(inside, loops)
+        if self._num_steps == 1 and self.before_loop and _may_read_after(step, loops):
+            self.is_known = False
         if not self.is_watching or (inside and self.is_known and not self.in_iterator):
             self.stop_watching()
 
@@ -77,6 +83,10 @@ class ReadAhead:
         surplus = max(first - later[0], 0) if later else 0
         self.is_irregular = bool(surplus) and (not has_queue or max(later) > later[0])
         self.in_iterator = 0 if self.is_irregular else surplus
+
+
+def _may_read_after(step: ScriptCall, loops: Collection[SourceLoop]) -> bool:
+    return any(loop in loops and loop.goes_on_after(line.number) for line in step.lines for loop in line.around)
 
 
 def _consumer(call: ScriptCall, loops: Collection[SourceLoop]) -> tuple[ScriptLine, ...]:

@@ -111,6 +111,11 @@ class SavePlaces:
             loops = [*call.around]
         elif headers := call.headers & ours:
             loops = loops[: max(map(loops.index, headers)) + 1]
+        if loops and not self._passes.stepped and (variable := loops[-1].prepared_variable):
+            yield _Obstacle(
+                f"the loop at {loops[-1]} gets {variable} from the step before: compute it at the top of each step, or "
+                "keep it in a tracked dict"
+            )
         if driver := next((loop for loop in loops if loop in ours), None):
             yield from self._of_driven_loop(
                 driver, [loop for loop in loops[loops.index(driver) :] if loop is not driver], place

@@ -46,6 +46,7 @@ class ScriptLine:
     """
 
     site: Site
+    number: int = 0
     around: tuple[SourceLoop, ...] = ()
     header_of: SourceLoop | None = None
     callee: str = ""
@@ -73,6 +74,10 @@ class ScriptCall:
     def headers(self) -> set[SourceLoop]:
         """The loops that are fetching their next item."""
         return {line.header_of for line in self.lines if line.header_of}
+
+    def comes_after(self, other: ScriptCall) -> bool:
+        """Whether it is further down in the source, in the innermost function that both go through."""
+        return [line.number for line in self.lines] > [line.number for line in other.lines]
 
     @property
     def checksum(self) -> int:
@@ -136,6 +141,7 @@ def _describe(frame: FrameType, first_line: int) -> ScriptLine:
     callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column or 0 :])
     return ScriptLine(
         site=Site(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
+        number=number,
         around=tuple(loop for loop in loops if loop.has_in_body(number) and not loop.has_in_body(first_line)),
         header_of=header_of,
         callee=callee[1].decode() if callee else "",

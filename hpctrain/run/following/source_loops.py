@@ -34,6 +34,9 @@ class SourceLoop:
     def has_in_body(self, line: int) -> bool:
         return self._node.body[0].lineno <= line <= _last_line(self._node.body[-1])
 
+    def goes_on_after(self, line: int) -> bool:
+        return self._node.body[-1].lineno > line
+
     def calls(self, name: str) -> bool:
         """Whether its header calls a function of this name."""
         return bool(_calls_in(self._header, name))
@@ -92,6 +95,22 @@ class SourceLoop:
         """Whether more than one statement of its body calls `run.step`."""
         callees = [[ast.unparse(call.func) for call in _calls_in(part, "step")] for part in self._node.body]
         return sum(any(callee.endswith("run.step") for callee in some) for some in callees) > 1
+
+    @cached_property
+    def prepared_variable(self) -> str:
+        """One that each round gets from the round before, and the first from the same call before the loop."""
+        assignments = [part for part in ast.walk(self._scope) if isinstance(part, ast.Assign)]
+        calls = [part for part in assignments if isinstance(part.value, ast.Call) and _name_of(part.value) != "iter"]
+        before = {ast.unparse(part) for part in calls if part.lineno < self._node.lineno}
+        mentions = [part for part in ast.walk(self._node) if isinstance(part, ast.Name)]
+        for assignment in calls:
+            if self.has_in_body(assignment.lineno) and ast.unparse(assignment) in before:
+                names = _names_in(assignment.targets[0])
+                first = min((part for part in mentions if part.id in names), key=lambda part: part.lineno)
+                is_plain = isinstance(assignment.targets[0], ast.Name | ast.Tuple)
+                if is_plain and isinstance(first.ctx, ast.Load) and _is_in_every_round(assignment, self._node):
+                    return first.id
+        return ""
 
     @cached_property
     def may_create_iterators(self) -> bool:
@@ -164,6 +183,11 @@ def _name_of(call: ast.Call) -> str:
 
 def _calls_in(node: ast.AST, *names: str) -> list[ast.Call]:
     return [part for part in ast.walk(node) if isinstance(part, ast.Call) and (not names or _name_of(part) in names)]
+
+
+def _is_in_every_round(statement: ast.stmt, block: ast.For | ast.While | ast.With) -> bool:
+    inner = [part for part in block.body if isinstance(part, ast.For | ast.With)]
+    return statement in block.body or any(_is_in_every_round(statement, part) for part in inner)
 
 
 def _has_computed_start(call: ast.Call) -> bool:

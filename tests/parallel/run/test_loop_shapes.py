@@ -175,6 +175,14 @@ for step in run.steps(end):
     batch = next(batches)
     s.step()
 """,
+    "read after the step": """
+for epoch in run.epochs(2):
+    batches = iter({pass_a})
+    batch = next(batches, None)
+    while batch is not None:
+        s.train(batch)
+        batch = next(batches, None)
+""",
     "zip with steps": """
 for step, batch in zip(run.steps(end), {endless_a}):
     s.train(batch)
@@ -219,6 +227,9 @@ class Script:
         """With 13 samples, the last batch has none for a second rank."""
         points = torch.arange(6 * self.size, dtype=torch.float64).reshape(2, -1, 3).square().sin()
         return [self.run.loader(part, 4, self.shuffle) for part in points]
+
+    def draw(self):
+        return torch.rand(4, 3, dtype=torch.float64)
 
     def lower_rate(self):
         self.optimizer.param_groups[0]["lr"] *= 0.9
@@ -333,6 +344,10 @@ for fold in range(s.state.setdefault("fold", 0), 3):
     [
         ("for _ in range(4):\n    s.train(next(batches))", "composed.py:4 would begin again"),
         ("for batch in islice(batches, 4):\n    s.train(batch)", "composed.py:4 would count its batches from 0"),
+        (
+            "x = s.draw()\nfor _ in run.steps(4):\n    s.train(x)\n    x = s.draw()",
+            "composed.py:5 gets x from the step",
+        ),
         ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
         (
             "for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))",
