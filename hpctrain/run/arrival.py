@@ -153,7 +153,7 @@ class LoopArrival:
         elif saved.loads == "generators" and not self._has_resumed_pass:
             self._has_resumed_pass = True
             self._tracked.restore_generators()  # the code before the pass may have drawn again
-            if self._target and self._target[0] != "steps":
+            if self._target and self._target[0] == "unknown":
                 self._target = None
 
     def begin_set_up(self) -> None:
@@ -208,6 +208,7 @@ class LoopArrival:
 
     def _note_skipped(self) -> None:
         self._has_skipped = True
+        self._has_resumed_pass = False
         self._note(
             "the script skips a loop that it had finished, so the code after that loop sees later weights: run.log() "
             "is ignored there, and files of your own need `if not run.is_catching_up`"

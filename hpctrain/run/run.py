@@ -385,13 +385,13 @@ class Run(RunState):
         """Like `range(number)`, from the epoch of the checkpoint on. It ends early at the step limit, or by `stop`."""
         loop = self._script_loop("epochs")
         self.metric_objects.watch()
-        return loop.draws.in_loop(f"epochs {loop.position.phase}", loop.epochs(number), lambda: self.is_catching_up)
+        return loop.draws.in_loop(f"epochs {loop.position.phase}", loop.epochs(number), loop.arrival)
 
     def steps(self, number: int) -> Iterator[int]:
         """Like `epochs`, for a loop that makes one step in each round: from `num_steps` to `number`."""
         loop = self._script_loop("steps")
         self.metric_objects.watch()
-        return loop.draws.in_loop(f"steps {number}", loop.steps(number), lambda: self.is_catching_up)
+        return loop.draws.in_loop(f"steps {number}", loop.steps(number), loop.arrival)
 
     def mean(self, values: Any, weights: Any = None, *, loader: RunLoader | None = None) -> torch.Tensor:
         """The mean of `values` over the global batch, on every rank; its `backward()` gives the gradient of that mean.

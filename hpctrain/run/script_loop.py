@@ -277,10 +277,14 @@ class ScriptLoop:
 
     def end_pass(self, current: LoaderPass, *, is_exhausted: bool) -> None:
         """Any rank."""
-        if current.is_open:
+        was_open = current.is_open
+        if was_open:
             self.passes.end(current, is_exhausted=is_exhausted)
             self.served.tell_models()
         if current.feed.drives:
+            self.draws.end_loop_over_pass(
+                f"pass {current.last_step}", is_skipped=not was_open and self.arrival.is_pending
+            )
             self.arrival.begin_set_up()
 
     def end_batch(self) -> None:

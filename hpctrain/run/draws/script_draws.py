@@ -7,13 +7,15 @@ is left alone, except that torch's, if all ranks gave it one seed, differs by re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from threading import get_ident
 from typing import Any
 
 from hpctrain.arrays.global_generators import global_generators
 from hpctrain.errors import SettingsError
+from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.branches import GeneratorBranch, GeneratorBranches, seed_replica
+from hpctrain.run.draws.optimizer_noise import OptimizerNoise
 from hpctrain.run.draws.seeding import OF_TORCH, RunSeeding, derived_seed, state_checksum, torch_seed
 from hpctrain.run.replica_place import ReplicaPlace
 from hpctrain.run.run_state import RunState
@@ -21,6 +23,7 @@ from hpctrain.run.saving.tracked import SavedGenerators
 
 FORMAT = 1
 _AFTER_LOOPS = "after_loops"
+_EPOCH = "epoch"  # among those, the states at the beginning of the current one
 _MOST_LOOPS = 16  # whose last states a checkpoint holds
 
 
@@ -33,6 +36,7 @@ class ScriptDraws:
         self._thread = get_ident()
         self.seeding = RunSeeding(run.seed)
         self._branches = GeneratorBranches(run.world)
+        self._optimizer_noise = OptimizerNoise(run, self._branches.opened)
         self._at_start = _checksums()
         self._common_seed: int | None = None  # torch's, if all ranks had the same when they last compared
         self._keeps_common_seed = False  # in a run that an earlier release has begun
@@ -42,6 +46,7 @@ class ScriptDraws:
         self._open_at_checkpoint: list[str] = []
         self._seeded_apart: set[str] = set()  # by a resumed script
         self._last_loop: tuple[str, dict[str, Any]] | None = None  # its name, and the states at its end
+        self._set_up_step = 0
         self._after_loops: dict[str, dict[str, Any]] = {}  # the same for each loop after which the script has drawn
 
     # The loops
@@ -55,15 +60,17 @@ class ScriptDraws:
 
     def after_track(self) -> None:
         """A new model may have other replicas."""
+        self._optimizer_noise.hook_tracked()
         if self._place.update():
             self._pass = None
             self._close(is_together=True, with_loop=True)
             if self._is_in_loop:
                 self._open(self.seeding.names)
 
-    def in_loop(self, name: str, rounds: Iterator[int], is_skipped: Callable[[], bool]) -> Iterator[int]:
+    def in_loop(self, name: str, rounds: Iterator[int], arrival: LoopArrival) -> Iterator[int]:
         """Yield the rounds of `run.epochs` or `run.steps`. A resumed script knows the loop by its `name`."""
         if self._is_in_loop:
+            self._keep_states_if_drawn()
             yield from rounds
             return
         self._end_set_up()
@@ -77,6 +84,9 @@ class ScriptDraws:
                     if name.startswith("steps"):  # they may draw before they take a batch of an open pass
                         self._open(self._open_at_checkpoint)
                     self._open_at_checkpoint = []
+                if name.startswith("epochs"):
+                    self._after_loops.pop(_EPOCH, None)
+                    self._begin_set_up(_EPOCH, is_repeated=arrival.is_pending)
                 yield number
             is_exhausted = True
         finally:
@@ -84,10 +94,20 @@ class ScriptDraws:
             self._pass = None
             self._open_at_checkpoint = []
             self._close(is_together=is_exhausted)
-            if is_skipped():
-                self._set_states_after(name)
-            else:
-                self._last_loop = name, {key: generator.get() for key, generator in global_generators().items()}
+            self._begin_set_up(name, is_repeated=arrival.is_catching_up)
+
+    def end_loop_over_pass(self, name: str, *, is_skipped: bool) -> None:
+        """A loop over a loader has ended, in which the run has made steps."""
+        if not self._is_in_loop and get_ident() == self._thread:
+            self._begin_set_up(name, is_repeated=is_skipped)
+
+    def _begin_set_up(self, name: str, *, is_repeated: bool) -> None:
+        self._last_loop = None
+        if is_repeated:
+            self._set_states_after(name)
+        else:
+            self._last_loop = name, {key: generator.get() for key, generator in global_generators().items()}
+            self._set_up_step = self._run.num_steps
 
     def _set_states_after(self, loop: str) -> None:
         """The code after a skipped loop must draw what it drew before, such as the split of the next fold."""
@@ -100,10 +120,13 @@ class ScriptDraws:
     def _end_set_up(self) -> None:
         if self._pass is None:
             self.seeding.look()
-        if self._last_loop is None:
+        self._keep_states_if_drawn()
+
+    def _keep_states_if_drawn(self) -> None:
+        """The set-up lasts until the next step, because a pass may be an evaluation."""
+        if self._last_loop is None or self._set_up_step != self._run.num_steps:
             return
         loop, states = self._last_loop
-        self._last_loop = None
         present = _checksums()
         if drawn := {name: state for name, state in states.items() if state_checksum(state) != present[name]}:
             self._after_loops = dict([*self._after_loops.items(), (loop, drawn)][-_MOST_LOOPS:])
@@ -116,6 +139,8 @@ class ScriptDraws:
             if not (self._place.has_model or self._run.num_steps or len(self._run.tracked.objects) > 1):
                 return  # the set-up looks at a batch, and may keep its iterator
             self._end_set_up()
+        else:
+            self._keep_states_if_drawn()
         self._pass = loader_pass
         self._open(self.seeding.names)
         if self._common_seed == torch_seed() and not self._keeps_common_seed:
@@ -165,6 +190,7 @@ class ScriptDraws:
             self._is_in_loop = False
             self._pass = None
             self._close(is_together=False)
+        self._optimizer_noise.close()
         self.seeding.close()
 
     # Checkpoints

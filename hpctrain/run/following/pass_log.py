@@ -99,7 +99,7 @@ class PassLog:
 
     def missing(self) -> tuple[str, str] | None:
         """If training goes on without the data that it had: the descriptions of those, and of the present ones."""
-        if saved := self.pending.missing(self.open_passes, self._loaders):
+        if saved := self.pending.missing(self._loaders):
             return saved.source, self._passes[-1].source if self._passes else "no loader of the run"
         return None
 

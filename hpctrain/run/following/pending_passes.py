@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from hpctrain.run.following.passes import LoaderPass
@@ -75,13 +75,12 @@ class PendingPasses:
                 self._offered = [*(other for other in self._offered if other is not saved), saved]
                 dropped.has_steps = False
 
-    def missing(self, open_passes: Sequence[LoaderPass], sources: Collection[str]) -> SavedPass | None:
+    def missing(self, sources: Collection[str]) -> SavedPass | None:
         """The open pass that training should have gone on with. `sources` describe the loaders of the script."""
         if self._takers or self._has_resumed:
             return None
         for saved in self._offered:
-            is_begun_anew = any((one.source, one.loader) == (saved.source, saved.loader) for one in open_passes)
-            is_needed = saved.loads == "all" or not saved.sites or saved.source not in sources or is_begun_anew
+            is_needed = saved.loads == "all" or not saved.sites or saved.source not in sources
             if saved.is_open and saved.num_batches and is_needed:
                 return saved
         return None

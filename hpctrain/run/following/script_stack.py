@@ -136,13 +136,14 @@ def _describe(frame: FrameType, first_line: int) -> ScriptLine:
     code, number = frame.f_code, frame.f_lineno or 0
     text = linecache.getline(code.co_filename, number)
     loops = [] if code.co_name in _EXPRESSIONS else loops_at(code.co_filename, number)
-    header_of = next((loop for loop in loops if loop.has_in_header(number)), None)
     _, _, column, _ = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
-    callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column or 0 :])
+    column = len(text) - len(text.lstrip()) if column is None else column
+    header_of = next((loop for loop in loops if loop.has_in_header(number, column)), None)
+    callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column:])
     return ScriptLine(
         site=Site(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
         number=number,
-        around=tuple(loop for loop in loops if loop.has_in_body(number) and not loop.has_in_body(first_line)),
+        around=tuple(loop for loop in loops if loop.has_in_body(number, column) and not loop.has_in_body(first_line)),
         header_of=header_of,
         callee=callee[1].decode() if callee else "",
         is_in_iterator=bool(code.co_flags & inspect.CO_GENERATOR) or code.co_name == "__next__",

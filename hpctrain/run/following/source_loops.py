@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import linecache
+import sys
 import warnings
 from collections.abc import Iterator
 from functools import cache, cached_property
@@ -28,11 +29,12 @@ class SourceLoop:
     def __str__(self) -> str:
         return f"{Path(self._filename).name}:{self._node.lineno}"
 
-    def has_in_header(self, line: int) -> bool:
-        return self._node.lineno <= line <= _last_line(self._header)
+    def has_in_header(self, line: int, column: int) -> bool:
+        return self._node.lineno <= line <= _last_line(self._header) and not self.has_in_body(line, column)
 
-    def has_in_body(self, line: int) -> bool:
-        return self._node.body[0].lineno <= line <= _last_line(self._node.body[-1])
+    def has_in_body(self, line: int, column: int = sys.maxsize) -> bool:
+        first, last = self._node.body[0], self._node.body[-1]
+        return (first.lineno, first.col_offset) <= (line, column) and line <= _last_line(last)
 
     def goes_on_after(self, line: int) -> bool:
         return self._node.body[-1].lineno > line

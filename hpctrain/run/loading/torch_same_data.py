@@ -42,7 +42,8 @@ def check_same_data(dataset: Any, world: Group, options: Mapping[str, Any], *, i
             return
     error = DataError(
         f"{difference}: give all ranks the whole data set. Make and split it with the same seed, as in "
-        "random_split(..., generator=torch.Generator().manual_seed(0)), and sort lists of files"
+        "random_split(..., generator=torch.Generator().manual_seed(0)), and sort lists of files. Inside the "
+        "loops of a run, the global generators differ by replica"
     )
     error.is_everywhere = True
     raise error

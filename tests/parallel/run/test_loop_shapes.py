@@ -85,6 +85,10 @@ for epoch in range(2):
         s.train(batch)
     s.lower_rate()
 """,
+    "one line": """
+for epoch in range(2):
+    for batch in a: s.train(batch)
+""",
     "tracked epochs": """
 for epoch in range(s.state.setdefault(end, 0), 2):
     for batch in a:
@@ -336,6 +340,34 @@ for fold in range(s.state.setdefault("fold", 0), 3):
     s.state["fold"] += 1
 """
     assert_resumes(folder, as_function(body), body)
+
+
+class Noisy(torch.optim.SGD):
+    def step(self):
+        super().step()
+        for weights in self.param_groups[0]["params"]:
+            weights.data += torch.randn_like(weights) / 100
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("has_epochs", [True, False])
+def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folder, has_epochs):
+    def main(run, script):
+        for _ in range(2):
+            training, validation = torch.utils.data.random_split(torch.randn(12, 3).double(), [8, 4])
+            script.model = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(3, 2)).double()
+            script.optimizer = Noisy(script.model.parameters(), 0.1)
+            hpctrain.distribute(script.model, script.optimizer, group=run.world, gradient_sync="replicated")
+            run.track(model=script.model, optimizer=script.optimizer)
+            loader = run.loader(training, 4)
+            for _ in run.epochs(2) if has_epochs else range(2):
+                factor = torch.rand(())
+                for batch in loader:
+                    script.train(batch * factor)
+            script.evaluate(run.loader(validation, 4))
+        return validation.indices, script.model[1].weight.detach()
+
+    assert_resumes(folder, main, "", stops=[1, 3, 7], shuffle=True)
 
 
 @pytest.mark.quick_cases(1)
