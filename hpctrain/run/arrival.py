@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.saved_pass import SavedPass
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.saving.set_up_edits import SetUpEdits
@@ -28,7 +28,7 @@ class LoopArrival:
         self,
         tracked: TrackedState,
         position: LoopPosition,
-        passes: PassLog,
+        passes: LoaderPasses,
         note: Callable[[str], None],
         load_sources: Callable[[], None],
     ) -> None:

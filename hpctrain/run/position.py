@@ -1,6 +1,7 @@
 """`LoopPosition`: where a script is in its loops over epochs and steps, and how a continued run gets there again.
 
-A continued script runs from its top. Epochs before that of the checkpoint are left out. `PassLog` has the place in it.
+A continued script runs from its top. Epochs before that of the checkpoint are left out.
+`LoaderPasses` has the place in it.
 """
 
 from __future__ import annotations

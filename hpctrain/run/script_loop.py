@@ -20,7 +20,7 @@ from hpctrain.parallel.step import MetricSums
 from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.arrival import LoopArrival
 from hpctrain.run.draws.script_draws import ScriptDraws
-from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import Feed, LoaderPass, UsedBatches
 from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Place, SavePlaces
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
@@ -75,7 +75,7 @@ class ScriptLoop:
         """Raises SettingsError if the checkpoint is not that of a script, or cannot be continued."""
         self.run, self.position = run, LoopPosition()
         self.stack = ScriptStack()
-        self.passes = PassLog(self.position, self.stack)
+        self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.synchronizers, run.warn)
         self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
         self.logged_values = LogComparison(run)

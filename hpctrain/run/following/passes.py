@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from hpctrain.run.following.batch_window import BatchWindow
 from hpctrain.run.following.read_ahead import MOST_AHEAD, ReadAhead
 from hpctrain.run.following.saved_pass import SavedPass, Section
-from hpctrain.run.following.script_stack import ScriptCall, Site
+from hpctrain.run.following.script_stack import CallSite, ScriptCall
 from hpctrain.run.following.source_loops import SourceLoop
 from hpctrain.run.loading.batch_source import LoadedBatch
 
@@ -42,7 +42,7 @@ class Feed:
     caller: int
     window: BatchWindow
     is_in_thread: bool
-    sites: list[Site] = field(default_factory=list)
+    sites: list[CallSite] = field(default_factory=list)
     next_keys: list[int] = field(default_factory=list)
     headers: set[SourceLoop] = field(default_factory=set)
     drives: bool = False

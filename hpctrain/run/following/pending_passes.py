@@ -7,7 +7,7 @@ from typing import Any
 
 from hpctrain.run.following.passes import LoaderPass
 from hpctrain.run.following.saved_pass import SavedPass, Section
-from hpctrain.run.following.script_stack import ScriptCall, Site
+from hpctrain.run.following.script_stack import CallSite, ScriptCall
 
 
 class PendingPasses:
@@ -20,7 +20,7 @@ class PendingPasses:
         self._takers: dict[SavedPass, LoaderPass] = {}
         self._has_resumed = False
         for state in states:
-            sites = [Site(*site) for site in state.get("sites", ())]
+            sites = [CallSite(*site) for site in state.get("sites", ())]
             self._offered.append(SavedPass(**{"section": section, "loads": "generators", **state, "sites": sites}))
 
     @property

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.read_ahead import MOST_AHEAD
 from hpctrain.run.following.script_stack import ScriptStack
 from hpctrain.run.following.source_loops import SourceLoop
@@ -38,7 +38,12 @@ class SavePlaces:
     """
 
     def __init__(
-        self, run: RunState, position: LoopPosition, passes: PassLog, stack: ScriptStack, note: Callable[[str], None]
+        self,
+        run: RunState,
+        position: LoopPosition,
+        passes: LoaderPasses,
+        stack: ScriptStack,
+        note: Callable[[str], None],
     ) -> None:
         self._run = run
         self._position = position

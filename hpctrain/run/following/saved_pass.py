@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from hpctrain.run.following.script_stack import Site
+from hpctrain.run.following.script_stack import CallSite
 
 Section = tuple[int, bool]
 """The number of loops over `run.epochs` that have begun, and whether the script is inside the last."""
@@ -42,7 +42,7 @@ class SavedPass:
     is_open: bool
     section: Section
     loader: str = ""
-    sites: list[Site] = field(default_factory=list)
+    sites: list[CallSite] = field(default_factory=list)
     caller: int = 0
     rounds: str = ""
     last_step: int = 0

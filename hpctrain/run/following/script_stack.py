@@ -20,7 +20,7 @@ _TRANSPARENT = frozenset({"hpctrain", "contextlib", "tqdm", "rich"})
 _EXPRESSIONS = frozenset({"<lambda>", "<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>"})
 
 
-class Site(NamedTuple):
+class CallSite(NamedTuple):
     """Names a line in a checkpoint. It stays the same if other lines are edited, or the file is moved."""
 
     module: str
@@ -45,7 +45,7 @@ class ScriptLine:
         passes_on: whether it yields each item as it gets it.
     """
 
-    site: Site
+    site: CallSite
     number: int = 0
     around: tuple[SourceLoop, ...] = ()
     header_of: SourceLoop | None = None
@@ -64,7 +64,7 @@ class ScriptCall:
 
     @property
     def innermost(self) -> ScriptLine:
-        return self.lines[-1] if self.lines else ScriptLine(Site("", "", 0))
+        return self.lines[-1] if self.lines else ScriptLine(CallSite("", "", 0))
 
     @property
     def around(self) -> tuple[SourceLoop, ...]:
@@ -141,7 +141,7 @@ def _describe(frame: FrameType, first_line: int) -> ScriptLine:
     header_of = next((loop for loop in loops if loop.has_in_header(number, column)), None)
     callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column:])
     return ScriptLine(
-        site=Site(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
+        site=CallSite(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
         number=number,
         around=tuple(loop for loop in loops if loop.has_in_body(number, column) and not loop.has_in_body(first_line)),
         header_of=header_of,

@@ -9,7 +9,7 @@ from typing import Any
 from hpctrain.errors import ModelError
 from hpctrain.parallel.registry import distributed_models
 from hpctrain.parallel.synchronizer import Synchronizer
-from hpctrain.run.following.pass_log import PassLog
+from hpctrain.run.following.loader_passes import LoaderPasses
 from hpctrain.run.following.passes import Feed, LoaderPass
 from hpctrain.run.loading.batch_source import LoadedBatch
 
@@ -22,7 +22,7 @@ class ServedBatches:
     """
 
     def __init__(
-        self, passes: PassLog, synchronizers: Callable[[], list[Synchronizer]], warn: Callable[[str], None]
+        self, passes: LoaderPasses, synchronizers: Callable[[], list[Synchronizer]], warn: Callable[[str], None]
     ) -> None:
         self._passes = passes
         self._synchronizers = synchronizers

@@ -17,7 +17,6 @@ from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.data.loader import BatchPlace
 from hpctrain.errors import SettingsError
-from hpctrain.job.settings import Job
 from hpctrain.parallel.plan import Plan
 from hpctrain.run.loading.batch_source import of_all_replicas, other_batches_error
 from hpctrain.run.loading.sample_costs import SampleCosts
@@ -31,9 +30,12 @@ from hpctrain.train.tasks.torch_task_stream import TaskStream
 
 
 def task_sampling(
-    task: Task, samples: TaskSamples, job: Job, run: Run, batch_size: int
+    task: Task, samples: TaskSamples, run: Run, batch_size: int, *, is_batch_divided: bool
 ) -> tuple[SamplerPasses | None, SampleCosts | None]:
-    """Call `task.loader_options`, and return what they ask for. Raises SettingsError."""
+    """Call `task.loader_options`, and return what they ask for. Raises SettingsError.
+
+    `is_batch_divided`: whether a setting of the job already decides which rank gets which samples.
+    """
     method = f"loader_options() of the task {type(task).__name__}"
     if isinstance(samples, TaskStream):
         raise SettingsError(f"{method} needs a data set with indices, but the {samples.name} is a stream: remove it")
@@ -42,10 +44,10 @@ def task_sampling(
     if not isinstance(options, Mapping) or options.keys() - {"sampler", "batch_sampler", "cost"}:
         raise SettingsError(f"{method} must return a dict with no other keys than sampler, batch_sampler and cost")
     sampler, batch_sampler, cost = map(options.get, ("sampler", "batch_sampler", "cost"))
-    check_sampling(dataset, sampler, batch_sampler, cost, is_private=job.privacy.is_on)
+    check_sampling(dataset, sampler, batch_sampler, cost, is_private=run.settings.privacy.is_on)
     costs = None
     if cost is not None:
-        if job.training.reproducible or job.parallel.balance == "measured":
+        if is_batch_divided:
             raise SettingsError(
                 f"the cost in {method} divides each batch, as training.reproducible and parallel.balance do: use one"
             )
@@ -53,7 +55,7 @@ def task_sampling(
     if sampler is None and batch_sampler is None:
         return None, costs
     passes = sampler_passes(dataset, sampler, batch_sampler, batch_size, seed=run.seed, note=cache(run.note))
-    if not passes.length and not job.training.max_steps:
+    if not passes.length and not run.settings.max_steps:
         raise SettingsError(f"the {passes.name} states no length: set training.max_steps, or give it a __len__")
     return passes, costs
 

@@ -125,7 +125,10 @@ class UserTask:
         steps_per_epoch = num_batches(len(data.train), batch_size)
         passes = costs = None
         if overrides(task, "loader_options") and callable(task.loader_options) and not is_trial:
-            passes, costs = ranks.each(lambda: task_sampling(task, data.train, job, run, batch_size))
+            is_divided = job.training.reproducible or job.parallel.balance == "measured"
+            passes, costs = ranks.each(
+                lambda: task_sampling(task, data.train, run, batch_size, is_batch_divided=is_divided)
+            )
         if passes:
             passes.agree(run.world)
             steps_per_epoch = passes.length or 0

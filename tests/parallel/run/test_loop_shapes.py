@@ -358,7 +358,7 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
             script.model = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(3, 2)).double()
             script.optimizer = Noisy(script.model.parameters(), 0.1)
             hpctrain.distribute(script.model, script.optimizer, group=run.world, gradient_sync="replicated")
-            run.track(model=script.model, optimizer=script.optimizer)
+            run.track(of_fold=script.model)
             loader = run.loader(training, 4)
             for _ in run.epochs(2) if has_epochs else range(2):
                 factor = torch.rand(())

@@ -1,4 +1,4 @@
-"""`PassLog`: the passes over loaders that a resumed script will come by again.
+"""`LoaderPasses`: the passes over loaders that a resumed script will come by again.
 
 There, one that was open goes on at its first unused batch. One that was finished yields nothing if it had steps, and is
 repeated if it had none, as an evaluation.
@@ -21,7 +21,7 @@ from hpctrain.run.loading.batch_source import LoadedBatch
 from hpctrain.run.position import LoopPosition
 
 
-class PassLog:
+class LoaderPasses:
     """It never communicates, because a rank may evaluate alone.
 
     Attributes:
