@@ -15,6 +15,11 @@ if TYPE_CHECKING:
     from hpctrain.run.following.script_stack import ScriptCall
     from hpctrain.run.script_loop import ScriptLoop
 
+_SHORTER_LIST = (
+    "a batch of {size} samples has none for this rank, so its list of batches is shorter, and other ranks would wait "
+    "for it in run.mean() or run.sum(): loop over the loader itself, or give it drop_last=True"
+)
+
 
 class RunLoader:
     """Yields this rank's part of each global batch; see `Run.loader`.
@@ -68,6 +73,8 @@ class RunLoader:
                     loop.passes.add_batch(current, batch)
                     is_evaluation = is_alone and not (current.has_steps or current.feed.window.has_queue)
                     if is_evaluation and not batch.num_samples and not getattr(self.source, "is_poisson", False):
+                        if call.innermost.callee in ("list", "tuple"):
+                            loop.run.warn(_SHORTER_LIST.format(size=batch.global_size))
                         continue  # such a loop adds up its own sums, in which a filler would count
                     self.index, self.is_last = current.num_batches - 1, batch.is_last
                     self.global_size, self.feed = batch.global_size, current.feed

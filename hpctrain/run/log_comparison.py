@@ -1,6 +1,6 @@
-"""`LogComparison`: warns if ranks have passed different values to `run.log`, which records those of rank 0.
+"""`LogComparison`: warns if a result that should be that of all samples differs between ranks.
 
-Any rank may call `run.log` alone, so the values are kept until all ranks meet.
+Any rank may log or compute one alone, so the values are kept until all ranks meet.
 """
 
 from __future__ import annotations
@@ -13,11 +13,21 @@ from hpctrain.run.run_state import RunState
 _MOST_STEPS = 8  # that are kept for each name: the first ones, and the last
 _ROUNDING = 1e-5
 
+OF_LOG = (
+    "run.log() got different values of {name} {values}, and records that of rank 0: combine the samples of all ranks "
+    "with run.mean(), run.sum() or run.gather(), or log it only on rank 0"
+)
+OF_METRIC = (
+    "the torchmetrics metric {name} has given the value of one rank's samples, because it was updated outside of a "
+    "loop over run.loader: update it in that loop, or with the results of run.gather()"
+)
+
 
 class LogComparison:
     """It warns once for each name."""
 
-    def __init__(self, run: RunState) -> None:
+    def __init__(self, run: RunState, warning: str) -> None:
+        self._warning = warning
         self._run = run
         self._logged: dict[str, dict[int, tuple[int, float]]] = {}  # by name and step: the calls, and the last value
         self._warned: set[str] = set()
@@ -50,8 +60,4 @@ class LogComparison:
             for name in sorted(of_rank.keys() - self._warned):
                 self._warned.add(name)
                 if world.rank == 0:
-                    self._run.warn(
-                        f"run.log() got different values of {name} {of_rank[name]}, and records that of rank 0: "
-                        "combine the samples of all ranks with run.mean(), run.sum() or run.gather(), or log it only "
-                        "on rank 0"
-                    )
+                    self._run.warn(self._warning.format(name=name, values=of_rank[name]))

@@ -48,8 +48,14 @@ class _MetricRecord:
 class MetricObjects:
     """Implements `TrackedMetrics`."""
 
-    def __init__(self, run: RunState, counts: Callable[[Sequence[Any]], bool | None]) -> None:
-        """`counts` says whether this rank counts these arguments of an update; None if they are no part of a batch."""
+    def __init__(
+        self, run: RunState, counts: Callable[[Sequence[Any]], bool | None], compare: Callable[[str, float], None]
+    ) -> None:
+        """`counts` says whether this rank counts these arguments of an update; None if they are no part of a batch.
+
+        `compare` gets the name and a sum of the state of a metric that is computed as if it had all samples.
+        """
+        self._compare = compare
         self._run = run
         self._counts = counts
         self._library: Any = None
@@ -130,7 +136,10 @@ class MetricObjects:
         record = _record(metric)
         has_other_parts = self._run.world.size > 1 or record.inherited
         is_wanted = kwargs.get("should_sync", True) and (metric.dist_sync_on_step or not self._is_updating)
-        if not (is_wanted and has_other_parts and record.is_divided and _is_left_to_run(metric)):
+        is_wanted = is_wanted and has_other_parts and _is_left_to_run(metric)
+        if not (is_wanted and record.is_divided):
+            if is_wanted:
+                self._compare(type(metric).__name__, _weighted_sum(metric.metric_state))
             with original(metric, *args, **kwargs):
                 yield
             return
@@ -227,6 +236,14 @@ def _parts(metric: Any, *, with_inherited: bool) -> list[MetricState]:
     )
     parts = [] if is_empty else [state]
     return [*parts, *_record(metric).inherited] if with_inherited else parts
+
+
+def _weighted_sum(state: MetricState) -> float:
+    """Each tensor has another factor, because counts of right and wrong samples add up to the same on all ranks."""
+    items = [item for value in state.values() for item in (value if isinstance(value, list) else [value])]
+    return sum(
+        factor**0.5 * float(item.detach().sum()) for factor, item in enumerate(items, 1) if hasattr(item, "detach")
+    )
 
 
 def _merged(metric: Any, parts: Sequence[MetricState]) -> MetricState:

@@ -125,7 +125,7 @@ class Run(RunState):
         self._divisors: Any = 0.0  # the sum of those of `mean`: NaN after invalid weights on a GPU
         self._num_losses = 0  # calls of `mean`
         self._gathered: LoadedBatch | None = None  # the batch of the last `gather`
-        self.metric_objects = MetricObjects(self, self._counts_for_metric)
+        self.metric_objects = MetricObjects(self, self._counts_for_metric, self._compare_later)
         self._until_the_end = ExitStack()
 
     @classmethod
@@ -289,7 +289,7 @@ class Run(RunState):
             error = None
         try:
             if error is None and self._loop and not self.summary:
-                self._loop.logged_values.compare()
+                self._loop.compare_results()
                 self._loop.finish()
         except BaseException as failure:
             self._close(failure)
@@ -445,6 +445,8 @@ class Run(RunState):
                 "run.gather() needs the whole batch on all ranks, but forward_backward() computes parts of it: gather "
                 "the outputs of model(inputs) on a mesh without pipeline and domain, or those of hpctrain.predict()"
             )
+        if self._place.replica.count > 1:
+            loop.served.check_order_is_known(None if loader is None else loader.feed)
         self._gathered = loop.batch_of(values, loader)
         return global_values(self.world, values, self._gathered, self._place, loop.note_once)
 
@@ -465,6 +467,10 @@ class Run(RunState):
         if batch is self._gathered and values is not None and len(values) == batch.global_size > 1:
             return self.world.rank == 0
         return batch.num_samples > 0 and self._place.is_first
+
+    def _compare_later(self, metric: str, total: float) -> None:
+        if self._loop:
+            self._loop.metric_states.add({metric: total})
 
     def step(self, **values: Any) -> None:
         """End a step: log these numbers, and write a checkpoint if one is due. Call it last for each step.

@@ -26,7 +26,7 @@ from hpctrain.run.following.save_places import SAVE_PATIENCE, STOP_PATIENCE, Pla
 from hpctrain.run.following.script_stack import ScriptCall, ScriptStack
 from hpctrain.run.following.served_batches import ServedBatches
 from hpctrain.run.loading.batch_source import BatchSource, LoadedBatch, Replica, of_all_replicas
-from hpctrain.run.log_comparison import LogComparison
+from hpctrain.run.log_comparison import OF_LOG, OF_METRIC, LogComparison
 from hpctrain.run.position import LoopPosition
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.reports import RunReports
@@ -78,7 +78,8 @@ class ScriptLoop:
         self.passes = LoaderPasses(self.position, self.stack)
         self.served = ServedBatches(self.passes, self.synchronizers, run.warn)
         self.arrival = LoopArrival(run.tracked, self.position, self.passes, self.note_once, self._load_sources)
-        self.logged_values = LogComparison(run)
+        self.logged_values = LogComparison(run, OF_LOG)
+        self.metric_states = LogComparison(run, OF_METRIC)
         self._places = SavePlaces(run, self.position, self.passes, self.stack, self.note_once)
         self.sources: list[tuple[BatchSource, Any, int]] = []  # of the first loader: with its data set and batch size
         self.is_over = False
@@ -303,6 +304,7 @@ class ScriptLoop:
         """See `Run.step`."""
         run, position = self.run, self.position
         if self.is_over:  # a loop that does not end with its loader
+            run.note(f"the loop goes on after the last step, {run.num_steps}, so run.step() ends the script here")
             self.finish()
             raise SystemExit(0)
         seconds = run.timer.end_step()
@@ -458,9 +460,14 @@ class ScriptLoop:
         """See `SavedLoop`."""
         if self.private:
             self.private.restore_generators()
-        self.logged_values.compare()
+        self.compare_results()
         strategy = next((one.strategy for one in self.synchronizers()), "")
         return {"seed": self.run.seed, "world_size": self.run.world.size, "strategy": strategy}
+
+    def compare_results(self) -> None:
+        """Warn of those that are of one rank's samples."""
+        self.logged_values.compare()
+        self.metric_states.compare()
 
     def _exit_preempted(self) -> NoReturn:
         self._step_end.note_stop()

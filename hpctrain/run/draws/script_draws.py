@@ -240,7 +240,7 @@ class ScriptDraws:
             if name in saved:
                 self._restore_generator(name, saved, facts, has_same_replicas=has_same_replicas)
         if _AFTER_LOOPS in saved:
-            self._after_loops = saved.read(_AFTER_LOOPS, self._run.world.rank if saved.has_same_size else 0)
+            self._after_loops = dict(saved.read(_AFTER_LOOPS, self._run.world.rank if saved.has_same_size else 0))
         self.seeding.adopt(facts["seeded_by_run"])
         self._keeps_common_seed = facts["keeps_common_seed"]
         self._open_at_checkpoint = facts["open"]

@@ -50,10 +50,16 @@ class BatchWindow:
         """Whether the script is known to use batches after it has read later ones."""
         return bool(self._uses_per_batch) and self._first_bursts[0] > 1
 
+    @property
+    def size(self) -> int:
+        """The number of batches that the script may have. It is the same on all ranks."""
+        first, second, *_ = *self._first_bursts, self._burst, self._burst
+        return self._burst + max(first - max(second, 1), 0)
+
     def candidates(self, num_rows: int | None, num_uses: int) -> list[LoadedBatch]:
         """Those that values with this many rows may belong to, oldest first."""
-        first, second, *_ = *self._first_bursts, self._burst, self._burst
-        size = self._burst + max(first - max(second, 1), 0)
+        second = [*self._first_bursts, self._burst, self._burst][1]
+        size = self.size
         if size == 1 and not self._is_exhausted:
             return [self.recent[-1]]
         num_used = int((num_uses - self._num_uses) / (self._uses_per_batch or 1))

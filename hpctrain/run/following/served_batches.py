@@ -93,5 +93,21 @@ class ServedBatches:
             "not clear which it computes: use each batch before the next is read, or give the loader drop_last=True"
         )
 
+    def check_order_is_known(self, feed: Feed | None) -> None:
+        """Raise ModelError if the script may have several batches, whose samples `cost=` has placed differently."""
+        windows = [one.window for one in ([feed] if feed else self._feeds) if self._of_feed(one, None)]
+        if all(window.recent[-1].places is None for window in windows):
+            return
+        if len(windows) > 1:
+            raise ModelError(
+                "the loop has batches of several loaders, and one has cost=: say which one the values are of, "
+                "run.gather(values, loader=loader)"
+            )
+        if windows[0].size > 1:
+            raise ModelError(
+                f"the loop has read {windows[0].size} batches of a loader with cost=, so run.gather() cannot tell the "
+                "order of the samples: remove cost=, or use each batch before the next is read"
+            )
+
     def _of_feed(self, feed: Feed, num_rows: int | None) -> list[LoadedBatch]:
         return feed.window.candidates(num_rows, self._passes.num_uses)

@@ -62,4 +62,5 @@ class SamplerSource:
             results = self.reader.read((request for request, _, _ in ahead), (epoch, start, replica.number))
             for (_, batch, places), (data,) in zip(current, results, strict=True):
                 size = len(batch.indices)
-                yield LoadedBatch(data, len(places), size, batch.is_last, batch.state, places, batch.checksum)
+                by_cost = places if self.costs else None
+                yield LoadedBatch(data, len(places), size, batch.is_last, batch.state, by_cost, batch.checksum)

@@ -407,3 +407,21 @@ def test_batches_that_cannot_be_told_from_a_filler_are_refused(group, folder):
             with pytest.raises(ModelError, match="has read 2 batches ahead"):
                 run.mean(first)
         assert first.tolist() == [group.rank]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_gather_is_refused_if_costs_have_placed_the_samples_of_several_batches(folder):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        loader = run.loader(torch.arange(12), 4, False, cost=[n * 7 % 13 + 1 for n in range(12)])
+        for _ in range(2):
+            assert torch.cat([run.gather(batch) for batch in loader]).tolist() == [*range(12)]
+        with pytest.raises(ModelError, match="has read 2 batches of a loader with cost="):
+            [run.gather(batch) for batch in prefetch(loader, 1)]
+
+
+def test_a_rank_warns_if_its_list_of_batches_is_shorter(group, folder, monkeypatch):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        warnings = []
+        monkeypatch.setattr(run, "warn", warnings.append)
+        batches = list(run.loader(torch.arange(5), 4))
+    assert (len(batches), len(warnings)) == (2 - group.rank, group.rank)

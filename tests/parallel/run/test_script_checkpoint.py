@@ -6,6 +6,7 @@ Two ranks wrote `script_checkpoint/` with `script(folder, "training.max_steps=4"
 from __future__ import annotations
 
 import shutil
+import signal
 from pathlib import Path
 
 import numpy as np
@@ -66,3 +67,34 @@ def test_the_stored_checkpoint_of_a_script_is_continued(group, on_ranks, folder)
     assert first_step == 4
     for _ in on_ranks(1):  # the ranks of the stored run go on drawing alike; those of a new one would not
         torch.testing.assert_close(continued, [*script(folder / "whole")[1:]], rtol=1e-12, atol=0)
+
+
+def prefetched(batches):
+    batches = iter(batches)
+    current = next(batches)
+    for following in batches:
+        yield current
+        current = following
+    yield current
+
+
+def sampled(folder, stop=None):
+    """Returns the samples of each step. Two ranks wrote `sampler_checkpoint/` with `stop=8`."""
+    with hpctrain.Run("test", "run.curves=false", "run.progress=none", dir=folder) as run:
+        sampler = torch.utils.data.WeightedRandomSampler(range(1, 11), 10, generator=torch.Generator().manual_seed(1))
+        loader, seen = run.loader(torch.arange(10), 2, sampler=sampler), []
+        for _ in run.epochs(3):
+            for batch in prefetched(loader):
+                seen.append(run.gather(batch).tolist())
+                if len(seen) == stop:
+                    signal.raise_signal(signal.SIGUSR1)
+                run.step()
+        return seen
+
+
+@pytest.mark.most_ranks(2)
+def test_the_stored_place_of_a_sampler_behind_a_prefetcher_is_continued(group, folder):
+    if group.rank == 0:
+        shutil.copytree(STORED.with_name("sampler_checkpoint"), folder / "stored" / "checkpoints")
+    group.barrier()
+    assert sampled(folder / "stored") == sampled(folder / "whole")[8:]

@@ -143,3 +143,15 @@ def test_tasks(folder, library, axis):
     mesh = [f"parallel.{axis}=2"] if axis else []
     hpctrain.fit(task, *QUIET, f"run.dir={folder}", "training.epochs=2", "training.batch_size=4", *mesh)
     torch.testing.assert_close(task.results, [of_all_samples(library)] * 2)
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_an_update_after_the_loop_with_the_samples_of_one_rank_gets_a_warning(group, folder, library, is_gathered):
+    with hpctrain.Run("test", *QUIET, dir=folder) as run:
+        warnings = []
+        run.warn = warnings.append
+        scores = [run.gather(scores) if is_gathered else scores for scores, _ in run.loader(DATA, 4)]
+        metric = library.MeanMetric()
+        metric.update(torch.cat(scores))
+        metric.compute()
+    assert any("MeanMetric has given" in text for text in warnings) == (group.rank == 0 and not is_gathered)

@@ -82,11 +82,6 @@ MISTAKES = {
         RESUME,
         "step 7: loss",
     ),
-    "scheduler before the inner loop": (
-        {"scheduler.step()": "", "# epoch begins": "scheduler.step()"},
-        RESUME,
-        "skips or repeats",
-    ),
     "untracked EMA": (EMA, RESUME, "run.track(ema=ema)"),
     "untracked counter": (
         {"# set-up": "n = 1", "# updated": "n += 1", "run.mean(errors)": "run.mean(errors) * min(1, n / 9)"},
@@ -117,11 +112,6 @@ MISTAKES = {
         {"scheduler.step()": "", "# stepped": "scheduler.step()"},
         RESUME,
         "before run.step()",
-    ),
-    "enumerate for a schedule": (
-        {"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 / (1 + index)"},
-        RESUME,
-        "step 5: the learning rate",
     ),
     "enumerate for accumulation": ({"optimizer.step();": "if index % 2: optimizer.step();"}, RESUME, "enumerate()"),
     "gradients kept": (
@@ -180,6 +170,8 @@ MISTAKES = {
 # The edits of the loop, and the result on one rank.
 CORRECT = {
     "two runs": (FOLDS, "same"),
+    "scheduler before the inner loop": ({"scheduler.step()": "", "# epoch begins": "scheduler.step()"}, "same"),
+    "enumerate for a schedule": ({"scheduler.step()": "optimizer.param_groups[0]['lr'] = 0.01 / (1 + index)"}, "same"),
     "tracked EMA and a logged time": (
         EMA | {"# set-up": "run.track(ema=ema)", "# epoch ends": "run.log(clock=time.time() % 1)"},
         "same",
