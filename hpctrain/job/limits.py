@@ -137,6 +137,7 @@ FLAGS: Mapping[str, float] = {
     "--warn-seconds": 65_535,  # Slurm's own limit for --signal
     "--repeats": ANY,
     "--steps": ANY,
+    "--timeout": ANY,
     "--sizes": ANY,
     "--keep": inf,
     "--step": inf,

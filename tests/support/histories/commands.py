@@ -131,7 +131,7 @@ class Commands:
         patch.setattr("hpctrain.train.__main__.end_world", end_world)
         patch.setattr("hpctrain.train.__main__.keep_freed_memory", lambda: None)
         patch.setitem(inspect.unwrap(hpctrain.Run.describe).__globals__, "environment_facts", lambda *_: {"nodes": []})
-        patch.setattr(inspect.getmodule(run_module.TrackedState), "global_generators", dict)  # unused, and slow
+        patch.setattr("hpctrain.run.draws.branches.global_generators", dict)  # unused, and slow to save
         patch.setattr(Session, "_start_watchdog", lambda *_: None)  # its thread would outlive the test
         patch.setattr(sys, "excepthook", sys.excepthook)
         patch.setattr("gc.freeze", lambda: None)  # it would keep the garbage of earlier commands
