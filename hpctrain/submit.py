@@ -99,7 +99,11 @@ def _parser() -> Parser:
         "--spare-nodes", type=count, default=0, metavar="N", help="further nodes, which replace lost ones"
     )
     failures.add_argument(
-        "--min-ranks", type=positive, default=0, metavar="M", help="with fewer left, requeue (default: 1)"
+        "--min-ranks",
+        type=positive,
+        default=0,
+        metavar="M",
+        help="with fewer left, requeue (default: 1; all for an unchanged script)",
     )
     failures.add_argument(
         "--restarts", type=count, metavar="K", help="the most (default: any number, while there is progress)"

@@ -395,6 +395,17 @@ def set_torchrun_variables(launcher: Launcher, environ: MutableMapping[str, str]
             environ.setdefault(name, str(value))
 
 
+def set_variables(variables: Mapping[str, str], environ: MutableMapping[str, str] = os.environ) -> None:
+    """Set those of torchrun for an unchanged script, and torchrun's default for errors of NCCL."""
+    environ.update(variables)
+    environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+
+
+def visible_gpus(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """The variables that limit the GPUs of this process."""
+    return {name: value for name, value in recorded(environ).items() if name.endswith("_VISIBLE_DEVICES")}
+
+
 def correct_slurm_variables(launcher: Launcher, environ: MutableMapping[str, str] = os.environ) -> None:
     """Make Slurm's variables describe this rank, if a launcher other than srun has started it in a Slurm job.
 

@@ -52,11 +52,12 @@ class Startup:
 
     Attributes:
         seconds: of each completed part.
+        has_run: whether this process has opened a run.
     """
 
     def __init__(self, age: Callable[[], float] = process_age_seconds) -> None:
         """`age` returns the seconds since the process was started."""
-        self._age, self._has_run = age, False
+        self._age, self.has_run = age, False
         self._age_at_start = 0.0
         self.seconds: dict[str, float] = dict.fromkeys(PARTS, 0.0)
 
@@ -67,10 +68,10 @@ class Startup:
 
     def begin_run(self) -> None:
         """A further run of this process only counts the time from now on."""
-        if self._has_run:
+        if self.has_run:
             self._age_at_start = self._age()
             self.seconds = dict.fromkeys(PARTS, 0.0)
-        self._has_run = True
+        self.has_run = True
 
     def end(self, part: Part) -> None:
         """Add the time since the end of the last part to `part`, which may have several pieces."""

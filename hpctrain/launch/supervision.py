@@ -44,6 +44,8 @@ class OpenedRun:
         outwaits_stalls: whether it was given comm.stall_action=report.
         has_snapshots: whether it has made or loaded one.
         status: how it has ended, if that has left summary.json as it was.
+        is_adopted: whether it is that of an unchanged script.
+        resumed_from: for a script that resumes from its own files, a text that changes with them.
     """
 
     dir: str
@@ -60,6 +62,8 @@ class OpenedRun:
     outwaits_stalls: bool = False
     has_snapshots: bool = False
     status: str = ""
+    is_adopted: bool = False
+    resumed_from: str = ""
 
 
 @dataclass
@@ -184,11 +188,23 @@ def current_orders() -> Orders | None:
     return files.read_orders() if files else None
 
 
-def tell_failure(cause: str, exit_code: int = 1, *, is_rank_killed: bool = False) -> None:
-    """Launchers do not keep exit codes, and take seconds to end the ranks. Any rank, any thread."""
+def tell_failure(cause: str, exit_code: int = 1, *, is_rank_killed: bool = False) -> bool:
+    """Launchers do not keep exit codes, and take seconds to end the ranks. Any rank, any thread.
+
+    Returns False if the supervisor has been told of an earlier failure.
+    """
     if own := supervision():
-        with suppress(OSError), own.failure_file.open("x", encoding="utf-8") as file:
-            file.write(json.dumps({"cause": cause, "exit_code": exit_code, "is_rank_killed": is_rank_killed}))
+        try:
+            with own.failure_file.open("x", encoding="utf-8") as file:
+                file.write(failure_text(cause, exit_code, is_rank_killed=is_rank_killed))
+        except OSError as error:
+            return not isinstance(error, FileExistsError)
+    return True
+
+
+def failure_text(cause: str, exit_code: int = 1, *, is_rank_killed: bool) -> str:
+    """The content of `Supervision.failure_file`."""
+    return json.dumps({"cause": cause, "exit_code": exit_code, "is_rank_killed": is_rank_killed})
 
 
 def version_of(path: Path) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ast
 import re
+import shutil
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from importlib.machinery import PathFinder
@@ -19,15 +21,19 @@ from hpctrain.job.run_settings import script_settings
 from hpctrain.job.settings import Job
 from hpctrain.job.source import JobSource
 from hpctrain.launch.environment import given_settings
+from hpctrain.launch.script_imports import imports_hpctrain
 
 _PYTHON = re.compile(r"python(3(\.\d+)?)?")
 _OPTION = re.compile(r"-[bBOqsu]+")  # of Python, without a value
+_RUN_BY_PYTHON = re.compile(rb"#!(.*\n'''exec')?.*python")  # pip writes two lines for a long path
 _ENTRANCES = {"Run", "fit"}
+_LAUNCHERS = {"torchrun", "accelerate", "deepspeed", "torch.distributed.run", "torch.distributed.launch"}
+ADOPT = ("-m", "hpctrain.adopt")
 
 
 @dataclass(frozen=True)
 class UserScript:
-    """A script that uses `hpctrain.Run` or `hpctrain.fit`. It is read, but never imported or run, to check it.
+    """A script is read, but never imported or run, to check it.
 
     Attributes:
         target: the path of its file, or the name of its module.
@@ -58,6 +64,20 @@ class UserScript:
         return (*self.options, *(["-m"] if self.is_module else []), self.target, *self.arguments)
 
     @property
+    def rank_words(self) -> tuple[str, ...]:
+        """The arguments of Python in a rank."""
+        return (*self.options, *ADOPT, *self.words[len(self.options) :]) if self.is_adopted else self.words
+
+    @cached_property
+    def is_adopted(self) -> bool:
+        """Whether neither it nor a module of its own is seen to import hpctrain."""
+        if self.file is None:
+            return True
+        file = self.file.resolve()
+        depth = self.target.count(".") + (file.stem == "__main__") if self.is_module else 0
+        return not imports_hpctrain(file, file.parents[depth])
+
+    @property
     def name(self) -> str:
         """For a job and its directory."""
         last = self.target.removesuffix(".__main__").rpartition(".")[2] if self.is_module else Path(self.target).stem
@@ -85,7 +105,7 @@ class UserScript:
 
     def warning(self) -> str:
         """If it may not use hpctrain's runs at all; else empty."""
-        if self.entrances or self.file is None:
+        if self.entrances or self.is_adopted:
             return ""
         return (
             f"{self.target} names neither hpctrain.Run nor hpctrain.fit. Unless a module that it imports does, it gets "
@@ -95,6 +115,8 @@ class UserScript:
     def check(self, *, has_this_python: bool) -> None:
         """Raise InputError if it cannot start. `has_this_python`: whether the ranks have its version and packages."""
         refuse_credentials(self.arguments, "a batch script or the plan of a study")
+        if (name := Path(self.target).name) in _LAUNCHERS:
+            raise InputError(f"hpctrain starts the ranks itself: omit {name} and its options, as in -- train.py ...")
         if self.file is None:
             if has_this_python or not self.is_module:
                 raise InputError(
@@ -162,9 +184,20 @@ def split_script(arguments: Sequence[str]) -> tuple[list[str], UserScript | None
     own, rest = words[:end], words[end + 1 :]
     if rest and (_PYTHON.fullmatch(rest[0]) or rest[0].startswith("-") or _is_python_file(rest[0])):
         return own, UserScript.of(rest[bool(_PYTHON.fullmatch(rest[0])) :])
+    if rest and (program := _console_script(rest[0])):
+        return own, UserScript(program, tuple(rest[1:]))
     if misplaced := next(filter(_is_python_file, own), None):
         raise InputError(f"a script and its arguments come last, after two dashes: ... -- {misplaced} ...")
     return words, None
+
+
+def _console_script(name: str) -> str | None:
+    """The path of the command of this name, if Python runs it."""
+    if path := shutil.which(name, path=Path(sys.executable).parent) or shutil.which(name):
+        with suppress(OSError), open(path, "rb") as file:
+            if _RUN_BY_PYTHON.match(file.read(4096)):
+                return path
+    return None
 
 
 def _is_python_file(word: str) -> bool:

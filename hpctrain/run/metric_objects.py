@@ -48,6 +48,8 @@ class _MetricRecord:
 class MetricObjects:
     """Implements `TrackedMetrics`."""
 
+    is_wanted = True  # False for a script that merges its metrics itself
+
     def __init__(
         self, run: RunState, counts: Callable[[Sequence[Any]], bool | None], compare: Callable[[str, float], None]
     ) -> None:
@@ -65,7 +67,7 @@ class MetricObjects:
 
     def watch(self) -> None:
         """Begin as soon as the program has imported torchmetrics. Any rank."""
-        if self._library or "torchmetrics" not in sys.modules:
+        if self._library or not self.is_wanted or "torchmetrics" not in sys.modules:
             return
         library = self._library = sys.modules["torchmetrics"]
         self._wrap(library.Metric, "__setattr__", self._set_attribute)

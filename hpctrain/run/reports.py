@@ -90,7 +90,7 @@ class RunReports:
             info,
             device=info.device + self._device_path,
             notes=notes,
-            checkpoints=run.saver.description(),
+            checkpoints=info.checkpoints or run.saver.description(),
             how_to_continue=how_to_resume(request, run.dir) if request.is_script else "",
             start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
         )

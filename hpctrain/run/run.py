@@ -197,7 +197,7 @@ class Run(RunState):
             self.at_end(self.reports.usage.close)
             self.at_end(self.flops.close)
             start = self.loaded.start
-            run_dir = self.session.open(self.settings, start, self._until_the_end)
+            run_dir = self.session.open(self.settings, start, self._until_the_end, is_absolute=self.is_adopted)
             self.startup.end("run_dir")
             self._use(run_dir)
             self._until_the_end.callback(self.saver.close)
@@ -218,7 +218,9 @@ class Run(RunState):
                 from hpctrain.run.supervised import SupervisedRun
 
                 statement = start.request.statement
-                self.supervised = SupervisedRun(files, self.settings, run_dir, statement, state, self.world.rank)
+                self.supervised = SupervisedRun(
+                    files, self.settings, run_dir, statement, state, self.world.rank, is_adopted=self.is_adopted
+                )
                 self._until_the_end.callback(self.supervised.close)
                 if checkpoint and self.saver.is_from_snapshot:
                     self.supervised.saved_snapshot(checkpoint.step)

@@ -51,6 +51,7 @@ class RunState(ABC):
     tracked: TrackedState
     timer: StepTimer
     flops: ModelFlops
+    is_adopted = False  # whether it is the run of an unchanged script
 
     def __init__(self) -> None:
         self.stop_request = StopRequest()

@@ -53,8 +53,13 @@ class Session:
         self._is_first = True
         self._flights: NodeFlights | None = None
 
-    def open(self, settings: RunSettings, start: Start, until_the_end: ExitStack) -> RunDir:
-        """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks."""
+    def open(
+        self, settings: RunSettings, start: Start, until_the_end: ExitStack, *, is_absolute: bool = False
+    ) -> RunDir:
+        """Rank 0 creates the directory, and locks it; every rank opens its log, and starts its watchdog. All ranks.
+
+        `is_absolute`: whether the path must hold in another working directory.
+        """
         group, access = self.world.group, settings.run.access
         self._is_first = start.is_first
         until_the_end.enter_context(access.umask())
@@ -64,6 +69,8 @@ class Session:
                 return None
             decided = {"dir": str(start.run.path) if start.run else "", "resume": start.resume_setting}
             created = RunDir.open(settings.run.model_copy(update=decided))
+            if is_absolute:
+                created = RunDir(created.path.absolute())
             until_the_end.enter_context(hold(created.path, "wait for its end, or give this job another run.dir"))
             check_unchanged(start, read_evidence(created.path))
             created.remove_empty_checkpoints()

@@ -36,16 +36,20 @@ class SupervisedRun(Reporter):
         statement: Statement,
         state: Mapping[str, Any],
         rank: int,
+        *,
+        is_adopted: bool = False,
     ) -> None:
         """`state`: that of the checkpoint; empty without one."""
         self._supervision, self._run_dir, self._is_staged = supervision, run_dir, settings.run.stage != "none"
         self._step, self._saved, self._descriptor = 0, state.get("step", 0), -1
         self._history, self._step_seconds = RestartHistory(0.0), 0.0
+        self._has_goodput = True
         versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
         self._run = OpenedRun(
             str(run_dir.path.resolve()),
             *versions,
-            settings.comm.stall_seconds,
+            0.0 if is_adopted else settings.comm.stall_seconds,  # only its ranks can tell a stall from an evaluation
+            is_adopted=is_adopted,
             private=settings.run.private,
             group=settings.run.group,
             key_file=settings.checkpoint.key_file,
@@ -66,6 +70,7 @@ class SupervisedRun(Reporter):
         self._history = RestartHistory.read(run_dir) or first_start
         names = [self._run.dir] if place else [self._run.dir, ""]
         self._history.add(Restart(**fields) for interrupted, fields in orders.restarts if interrupted in names)
+        self._open_restarts = [restart for restart in self._history.restarts if restart.lost_steps is None]
         self._history.continue_from(self._saved)
         self._history.write(run_dir)
         began, seconds = state.get("step_seconds_since", (0.0, 0.0))
@@ -85,7 +90,7 @@ class SupervisedRun(Reporter):
 
     def summary(self) -> dict[str, Any]:
         """Its entries in summary.json."""
-        return {**self._history.summary(), "goodput": self.goodput}
+        return {**self._history.summary(), "goodput": self.goodput if self._has_goodput else None}
 
     def on_start(self, info: RunInfo) -> None:
         """Tell the supervisor what a restart needs."""
@@ -114,6 +119,15 @@ class SupervisedRun(Reporter):
         if not self._run.has_snapshots and self._descriptor >= 0:
             self._run.has_snapshots = True
             self._supervision.write_runs()
+
+    def resumed_by_itself(self, origin: str, step: int) -> None:
+        """See `OpenedRun.resumed_from`. `step`: that of the script's files; 0 if it is not known. Rank 0."""
+        self._run.resumed_from = origin
+        self._has_goodput = not origin  # the time of the earlier steps is in no checkpoint
+        for restart in self._open_restarts if origin else ():
+            restart.lost_steps = max(0, restart.step - step) if step else 0
+        self._history.write(self._run_dir)
+        self._supervision.write_runs()
 
     def ended_unchanged(self, status: str) -> None:
         """The start has written no summary. Rank 0."""

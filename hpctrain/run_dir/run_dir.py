@@ -115,6 +115,11 @@ class RunDir:
             partial.unlink()  # it is left if a copy has made a directory of the link
 
     @property
+    def resumed_from(self) -> Path:
+        """Only of a script that saves by itself. By its text a batch script sees whether starts get further."""
+        return self.path / ".resumed-from"
+
+    @property
     def identity(self) -> Path:
         """See `identity.py`."""
         return self.path / "identity.json"

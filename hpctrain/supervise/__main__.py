@@ -55,7 +55,11 @@ def _parser() -> Parser:
     parser.add_argument("job", nargs="*", metavar="JOB.toml section.key=value", help="as for python -m hpctrain.train")
     parser.add_argument("--ranks", type=positive, required=True, metavar="N")
     parser.add_argument(
-        "--min-ranks", type=positive, default=1, metavar="M", help="the fewest after the loss of nodes (default: 1)"
+        "--min-ranks",
+        type=positive,
+        default=0,
+        metavar="M",
+        help="the fewest after the loss of nodes (default: 1; all for an unchanged script)",
     )
     parser.add_argument(
         "--spare-nodes", type=count, default=0, metavar="N", help="nodes of the Slurm job that wait to replace others"
@@ -101,7 +105,7 @@ def _supervisor(given: argparse.Namespace, script: UserScript | None) -> Supervi
     if script:
         script.partial_job(settings)
         replace(script, arguments=()).check(has_this_python=not given.python)  # they are stored nowhere
-        words = script.words[len(script.options) :]
+        words = script.rank_words[len(script.options) :]
         program = Program(launcher, [*python, *script.options], words, {SETTINGS: shlex.join(settings)}, True)
     else:
         words = ("-m", "hpctrain.train", *filter(None, [request.job]), *settings)

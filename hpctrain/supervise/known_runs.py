@@ -15,6 +15,7 @@ class KnownRuns:
         self._runs: dict[str, OpenedRun] = {}
         self._saved_steps: dict[str, int] = {}
         self._passed: set[str] = set()  # those after which the script has opened another
+        self._origins = {""}  # see `OpenedRun.resumed_from`
 
     @property
     def in_order(self) -> list[OpenedRun]:
@@ -39,6 +40,8 @@ class KnownRuns:
         # A script whose runs are not recognized would save in a new directory at each launch, for ever.
         has_abandoned = self._interrupted is not None and self._interrupted.dir not in directories
         has_progress = saved_step > self._saved_steps.get(last, 0) or not self._passed.issuperset(passed)
+        has_progress = has_progress or opened[-1].resumed_from not in self._origins
+        self._origins.add(opened[-1].resumed_from)
         self._saved_steps[last] = max(saved_step, self._saved_steps.get(last, 0))
         self._passed.update(passed)
         for run in opened:

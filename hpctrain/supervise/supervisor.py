@@ -16,6 +16,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from hpctrain.comm.local.exit_status import describe_exit
 from hpctrain.errors import HpctrainError, InputError, Preempted
 from hpctrain.launch.environment import slurm_restarts
 from hpctrain.launch.supervision import OpenedRun, Orders, Supervision, version_of
+from hpctrain.launch.user_script import ADOPT
 from hpctrain.resilience.stop_request import StopRequest
 from hpctrain.run_dir.restarts import Restart, RestartHistory
 from hpctrain.run_dir.run_dir import RunDir
@@ -61,7 +63,7 @@ _STANDBY_BYTES = 2**30  # free memory for each standby rank, which takes about a
 
 @dataclass(frozen=True)
 class RestartPolicy:
-    """The options of the command; `restarts` None: any number."""
+    """The options of the command; `restarts` None: any number; `min_ranks` 0: as few as the program allows."""
 
     ranks: int
     min_ranks: int = 1
@@ -237,7 +239,8 @@ class Supervisor:
                 return outcome
             if self._stop and now - asked_at > _ASK_SECONDS and not has_stopped:
                 launch.ask_to_stop()
-                asked_at = now
+                is_heard = any(run.is_adopted for run in outcome.runs)  # a script's handler may save at each signal
+                asked_at = inf if is_heard else now
             is_training = now - stepless_at > _SECONDS_BEFORE_STANDBY and not outcome.status
             if is_training and not isinstance(launch, ForkServer) and self._wants_standby(outcome):
                 with suppress(HpctrainError):  # the run goes on without one
@@ -341,8 +344,12 @@ class Supervisor:
     def _after_failure(self, outcome: Outcome) -> int | None:
         policy, orders = self._policy, self._orders
         ranks = self._placement().ranks
-        if ranks < policy.min_ranks:
-            return _said(f"{outcome.cause}; --min-ranks is {policy.min_ranks}, and the rest holds {ranks}", STOPPED)
+        if ranks < (fewest := policy.min_ranks or 1):
+            return _said(f"{outcome.cause}; --min-ranks is {fewest}, and the rest holds {ranks}", STOPPED)
+        is_adopted = self._program.words[:2] == ADOPT and all(run["is_adopted"] for run in orders.runs)
+        if is_adopted and ranks < policy.ranks and not policy.min_ranks:
+            why = f"on {ranks} of {policy.ranks} ranks the script would have a smaller batch, which needs --min-ranks"
+            return _said(f"{outcome.cause}; {why}", STOPPED)
         if why := self._why_not_again(outcome):
             self._write_failure(f"{outcome.cause}; {why}")
             own = outcome.code if outcome.code and outcome.code in _OWN_CODES and outcome.code != STOPPED else FAILED

@@ -40,6 +40,7 @@ _WITH_GRADIENT_PARTS = "loops and tasks with stages, split layers, sharded gradi
 _WITH_WEIGHT_PARTS = "models with stages, split layers or sharded parameters"
 _of_backend = partial(TorchPatch, who="programs that import `hpctrain.compat.torch_distributed`", undone=Undone.NEVER)
 _of_jobs = partial(TorchPatch, who="jobs that create the optimizer, if the compiler is not loaded", undone=Undone.NEVER)
+_UNCHANGED = "unchanged scripts that hpctrain has launched"
 _C10D = "torch.distributed.distributed_c10d"
 
 OPTIMIZER_HOOK = TorchPatch(
@@ -47,6 +48,21 @@ OPTIMIZER_HOOK = TorchPatch(
     "A public hook refuses an optimizer that `distribute` did not get, whose steps would let ranks drift apart.",
     "every caller of `distribute`",
     Undone.AT_CLOSE,
+)
+STEP_HOOKS = TorchPatch(
+    (
+        "torch.optim.optimizer:register_optimizer_step_pre_hook",
+        "torch.optim.optimizer:register_optimizer_step_post_hook",
+    ),
+    "Public hooks count and time the steps.",
+    _UNCHANGED,
+    Undone.NEVER,
+)
+PROCESS_GROUP = TorchPatch(
+    ("torch.distributed:init_process_group", "torch.distributed.device_mesh:init_process_group"),
+    "It is the first call that all ranks make together, so the run is opened there.",
+    _UNCHANGED,
+    Undone.NEVER,
 )
 PARAMETER_HOOK = TorchPatch(
     ("torch.nn.modules.module:register_module_parameter_registration_hook",),
@@ -222,6 +238,20 @@ def hook_optimizers(hook: Callable[..., None]) -> None:
 
     if OPTIMIZER_HOOK not in _applied:
         on_undo(OPTIMIZER_HOOK, register_optimizer_step_pre_hook(hook).remove)
+
+
+def count_steps(before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
+    """Apply STEP_HOOKS. Both functions get the optimizer."""
+    import torch
+    from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+    def hook(function: Callable[[Any], None], optimizer: Any, *_: object) -> None:
+        if torch.compiler.is_compiling():  # not always, because `disable` imports the compiler
+            function = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+        function(optimizer)
+
+    on_undo(STEP_HOOKS, register_optimizer_step_pre_hook(partial(hook, before)).remove)
+    on_undo(STEP_HOOKS, register_optimizer_step_post_hook(partial(hook, after)).remove)
 
 
 def see_ends_of_passes() -> None:

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 import socket
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 
 from torch.distributed import FileStore, PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from hpctrain.comm.communicator import Communicator
+from hpctrain.comm.host_addresses import host_addresses
 from hpctrain.comm.shared_memory import anonymous, identity, open_file
 from hpctrain.errors import EnvironmentProblem
 
 _SECONDS_TO_CONNECT = 2.0  # for each address of rank 0
-_SIOCGIFADDR = 0x8915  # netdevice(7)
 _open_for_good = cache(open_file)  # a FileStore opens its path in each call, until torch destroys it
 
 
@@ -58,7 +56,7 @@ def _tcp_store(comm: Communicator, num_nodes: int) -> Store:
         server = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
     elif comm.rank == 0:
         server = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
-        addresses = [(address, server.port) for address in _addresses()]
+        addresses = [(address, server.port) for address in host_addresses()]
     addresses = comm.gather_objects(addresses)[0]
     for host, port in addresses if server is None else ():
         with suppress(OSError):
@@ -71,15 +69,3 @@ def _tcp_store(comm: Communicator, num_nodes: int) -> Store:
         )
     assert server is not None
     return server
-
-
-def _addresses() -> list[str]:
-    """The addresses of this host: by its name, and that of the interface of its default route."""
-    found = [socket.gethostname()]
-    with suppress(OSError):
-        found += [str(address[0]) for *_, address in socket.getaddrinfo(found[0], None, type=socket.SOCK_STREAM)]
-    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for interface, destination, *_ in map(bytes.split, Path("/proc/net/route").read_bytes().splitlines()):
-            if destination == b"00000000":
-                found.append(socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, interface.ljust(40, b"\0"))[20:24]))
-    return list(dict.fromkeys(found))

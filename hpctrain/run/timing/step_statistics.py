@@ -61,6 +61,7 @@ class StepStatistics:
         `train_seconds` the total of all steps on the slowest rank, without the time between them, e.g. evaluations.
         """
         steps = np.array(self._step_seconds or [self._first_seconds])
+        steps = steps[: min(group.comm.gather_objects(len(steps)))]  # the ranks of an unchanged script may differ
         group.all_reduce(steps, Op.MAX)
         sections = np.array([self._section_seconds[name] for name in SECTIONS]) / max(self._num_steps, 1)
         group.all_reduce(sections, Op.MEAN)

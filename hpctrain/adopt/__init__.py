@@ -1,0 +1,1 @@
+"""Runs a script that does not import hpctrain as a run: see docs/unchanged_scripts.md."""

@@ -1,0 +1,232 @@
+"""`AdoptedRun`: the `Run` of an unchanged script. It seeds nothing, and does not follow the script's loops.
+
+Steps of a plain script are only counted. The adapter of a trainer gets checkpoints and stops too:
+
+    take_over -> track -> begin_training -> [agree_on_step -> save_or_stop, where the trainer can resume] -> save_now
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Mapping
+from math import nan
+from typing import Any, NoReturn
+
+import numpy as np
+
+from hpctrain.adopt.signals import SharedStopRequest
+from hpctrain.adopt.stack_watch import StackWatch
+from hpctrain.base.formatting import listed
+from hpctrain.base.whole_file import write_json
+from hpctrain.errors import CommunicationError, Preempted, SettingsError
+from hpctrain.job.record import script_record
+from hpctrain.launch.supervision import tell_failure
+from hpctrain.resilience.peers import has_reported
+from hpctrain.run.reporters.reporter import RunInfo
+from hpctrain.run.run import Run
+from hpctrain.run.saving.checkpoint_saver import Snapshots
+from hpctrain.run.summary import facts_of_world
+from hpctrain.run.votes import Votes
+
+_OF_CHECKPOINTS = ("every_steps", "every_minutes", "backup", "key_file", "key_command", "keep_best")
+_SECONDS_FOR_SUPERVISOR = 5.0  # to end the ranks, without MPI's message on an abort
+
+
+class AdoptedRun(Run):
+    """Implements `SavedLoop`.
+
+    Attributes:
+        trainer: the name of the library whose adapter has taken over; empty for a plain script.
+    """
+
+    is_adopted = True
+    saves_generators = False
+    advice = "Try a smaller learning rate"
+    stop_request: SharedStopRequest
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name, "run.progress=none")  # the script shows its own
+        self.stop_request = SharedStopRequest()
+        self.metric_objects.is_wanted = False
+        self.trainer = ""
+        self._epoch = 0
+
+    def _open_budget(self) -> None:
+        raise SettingsError("privacy needs a job or hpctrain.Run: the gradients of an unchanged script get no noise")
+
+    def _begin_script(self) -> None:
+        if self.checkpoint and "trainer" not in self.checkpoint.state:
+            raise SettingsError(f"{self.checkpoint.path} is no checkpoint of an unchanged script: use another run.dir")
+        self.num_steps = self.checkpoint.step if self.checkpoint else 0
+        self.step_end.follow(self)
+        self.step_end.mark_loaded()
+        self.epoch_of_step = lambda _: self._epoch
+        self.reports.describe(script_record(self.settings.tables(), sys.argv))
+        self._stack_watch = StackWatch(self, self._on_stall, self._stop_set_up)
+        self.at_end(self._stack_watch.close)
+
+    def begin_training(
+        self, *, model: str = "", num_weights: int = 0, batch_size: int = 0, epochs: int = 0, total_steps: int = 0
+    ) -> None:
+        """Show the header, once. `batch_size`: the samples of a step on all ranks. 0 is unknown. Any rank."""
+        self.timer.restart()
+        if self.info:
+            return
+        self.startup.end("model")
+        torch = sys.modules.get("torch")
+        has_gpu = torch and torch.cuda.is_initialized()
+        info = RunInfo(
+            name=self.name,
+            run_dir=self.dir,
+            device=torch.cuda.get_device_name() if torch and has_gpu else "cpu",
+            model=", ".join(filter(None, [model, f"{num_weights:,} weights" if num_weights else ""])),
+            num_weights=num_weights,
+            data="",
+            batch_size=batch_size,
+            epochs=epochs,
+            total_steps=min(filter(None, (total_steps, self.settings.max_steps)), default=0),
+            first_step=self.num_steps,
+            notes=() if self.trainer else self._notes_on_own_files(),
+            checkpoints="" if self.trainer else "nothing: the script resumes only from its own files",
+            **facts_of_world(self.session.world, None),
+        )
+        self.reports.begin(info)
+        self.timer.restart()
+
+    def _notes_on_own_files(self) -> tuple[str, ...]:
+        settings = self.settings.checkpoint
+        names = [f"checkpoint.{name}" for name in _OF_CHECKPOINTS if getattr(settings, name)]
+        if not (names or settings.is_encrypted):
+            return ()
+        unused = listed(names or ["checkpoint.encryption"])
+        return (f"no effect of {unused}: hpctrain does not write, back up or encrypt the script's own files",)
+
+    def count_step(self, values: Mapping[str, float], *, samples: int = 0, epoch: int = 0) -> None:
+        """Record a step with so many `samples` on all ranks. Any rank."""
+        self.num_steps += 1
+        self._epoch = epoch
+        record = self.step_end.record_step(
+            {"learning_rate": nan, **values},
+            epoch=epoch,
+            samples=samples,
+            local_samples=0 if self.world.rank else samples,
+            seconds=self.timer.end_step(),
+        )
+        self.step_end.finish_step(record, must_save=False, may_save=False, is_last=False)
+
+    # For the adapter of a trainer. All ranks.
+
+    def take_over(self, trainer: str) -> None:
+        """From now on the adapter of this library tells the steps, and the run saves what it tracks."""
+        if not self.trainer and self.settings.checkpoint.keep_best:
+            self.note(f"checkpoint.keep_best has no effect: let {trainer} keep the best checkpoint")
+        self.trainer = trainer
+        self.stop_request.forwards = False
+        self.num_steps = self.world.comm.gather_objects(self.num_steps)[0]
+
+    def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int) -> None:
+        """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0."""
+        weight = local_samples or 1
+        loss, weights, samples = self.vote(values.get("loss", 0.0) * weight, weight, local_samples)
+        if "loss" in values:
+            values = {**values, "loss": loss / weights}
+            self.final["train_loss"] = values["loss"]
+        self.count_step(values, samples=int(samples), epoch=epoch)
+
+    def vote(self, *numbers: float) -> list[float]:
+        """Agree on stops and saves. Returns the sums of the numbers, which travel in the same message."""
+        votes = self.step_end.votes()
+        message = np.array([votes.stop, votes.save, *numbers], np.float64)
+        stop, save, *sums = self.world.all_reduce(message).tolist()
+        self.step_end.accept(Votes(stop=stop > 0, save=save > 0))
+        return sums
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether `save_or_stop` would end the script: on request, or at the step limit."""
+        return self.step_end.is_stopping or 0 < self.settings.max_steps <= self.num_steps
+
+    @property
+    def is_save_due(self) -> bool:
+        """Whether `save_or_stop` would save. It is the same on all ranks."""
+        return self.is_ending or self.step_end.is_due()
+
+    def save_or_stop(self) -> None:
+        """Write the checkpoint or snapshot that is due. Raises SystemExit if the run `is_ending`."""
+        if not self.is_ending:
+            self.step_end.save_what_is_due()
+            return
+        self.step_end.save()
+        is_stopped = self.step_end.is_stopping
+        if is_stopped:
+            self.step_end.note_stop()
+        self.finish(is_stopped=is_stopped)
+        raise SystemExit(Preempted.exit_code if is_stopped else 0)
+
+    def save_now(self) -> None:
+        """Write a checkpoint even if this step has one, as at the end of a fit."""
+        self.step_end.mark_changed()
+        self.step_end.save()
+
+    def checkpoint_state(self) -> dict[str, Any]:
+        """See `SavedLoop`."""
+        return {"trainer": self.trainer, "world_size": self.world.size}
+
+    def snapshots(self) -> Snapshots:
+        """An adapter tracks all its arrays."""
+        yield from ()
+
+    # The end
+
+    @property
+    def is_stopped_by_script(self) -> bool:
+        """Whether the script has heard a request, so that its end, with any exit code, is no completion or failure."""
+        return bool(self.stop_request) and self.stop_request.script_listens and not self.summary
+
+    def finish(self, *, is_stopped: bool) -> None:
+        """Write the summary, unless that is done. All ranks, which may come hours apart."""
+        if self.summary:
+            return
+        self._stack_watch.has_ended = True
+        self.session.world.comm.idle_barrier()
+        is_stopped = any(self.world.comm.gather_objects(is_stopped))
+        if not all(self.world.comm.gather_objects(self._transaction.is_pending)):
+            self._transaction.commit(self)  # on ranks that have made no step
+        self.begin_training()
+        facts = {"epochs": self._epoch, "strategy": "", "trainer": self.trainer or "torch"}
+        self.reports.end("preempted" if is_stopped else "completed", facts)
+
+    def stop_if_unheard(self) -> None:
+        """End a plain script that has no handler for a request. After a step it is not writing a checkpoint."""
+        request = self.stop_request
+        if not request.signal or self.world.rank or self.trainer or request.script_listens:
+            return
+        self.note(f"asked to stop by {request.signal.name}: the script is ended after step {self.num_steps}")
+        if not self._transaction.is_pending:
+            summary = {"status": "preempted", "steps": self.num_steps, "strategy": "", "trainer": "torch"}
+            summary.update(world_size=self.world.size, num_nodes=self.world.num_nodes)
+            write_json(self.run_dir.summary, summary)
+        elif self.supervised:
+            self.supervised.ended_unchanged("preempted")
+        self._abort("stopped on request", Preempted.exit_code)
+
+    def _stop_set_up(self) -> None:
+        if self.info is None and not self._stack_watch.has_ended:
+            self.stop_if_unheard()
+
+    def _on_stall(self, headline: str) -> None:
+        """Unless the user has said how long is too long, the timeout of the script's backend decides."""
+        comm = self.settings.comm
+        has_limit = comm.model_fields_set & {"stall_seconds", "stall_action"} == {"stall_seconds"}
+        if comm.stall_action == "stop" or (has_limit and self.supervised and self.info):
+            tell_failure(f"stall: {headline}", is_rank_killed=True)
+            self.session.write_failure(CommunicationError(headline))
+            self._abort(headline, CommunicationError.exit_code)
+
+    def _abort(self, cause: str, code: int) -> NoReturn:
+        has_reported()
+        if self.supervised:
+            tell_failure(cause, code, is_rank_killed=True)
+            time.sleep(_SECONDS_FOR_SUPERVISOR)
+        self.session.world.comm.abort(code)

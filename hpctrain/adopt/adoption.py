@@ -1,0 +1,140 @@
+"""`Adoption`: runs a script in this rank, and opens a run for it as soon as it begins to train.
+
+The run is not opened before the script, which may yet open one itself, in a module that it imports in some hidden way.
+Nothing is passed on by the environment, so a program that the script starts is not affected.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import chdir
+from functools import partial, wraps
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.connections import BackendConnections
+from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
+from hpctrain.adopt.import_hooks import after_import
+from hpctrain.adopt.optimizer_steps import OptimizerSteps
+from hpctrain.adopt.own_resume import OwnResume
+from hpctrain.adopt.rendezvous import torchrun_variables
+from hpctrain.errors import HpctrainError, Preempted
+from hpctrain.launch.environment import set_variables
+from hpctrain.launch.preload import run_program
+from hpctrain.launch.user_script import UserScript
+from hpctrain.launch.world import World
+from hpctrain.torch_support import patches
+
+# By the module of a library, the one whose `install(module, open_run)` adapts its trainer.
+_ADAPTERS: dict[str, str] = {}
+
+
+class Adoption:
+    """Each rank has one."""
+
+    def __init__(self, script: UserScript, world: World) -> None:
+        self._script = script
+        self._world = world
+        self._command = [str(script.file or script.target), *script.arguments]
+        self._folder = Path.cwd()
+        self._pid = os.getpid()
+        self._run: AdoptedRun | None = None
+        self._connections = BackendConnections()
+        self._own_resume = OwnResume()
+
+    def run_script(self) -> int:
+        """Returns the exit code. After a failure it ends all ranks. All ranks."""
+        self._prepare()
+        notice = DeathNotice(self._world)
+        error = None
+        try:
+            run_program(self._script.words)
+        except BaseException as ending:
+            if self._is_left_alone:
+                raise
+            error = ending
+        finally:
+            notice.withdraw()
+        return self._end(error)
+
+    def _prepare(self) -> None:
+        set_variables(torchrun_variables(self._world.group))
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # torchrun starts Python with -u
+        after_import("torch", self._adapt_torch)
+        for library, adapter in _ADAPTERS.items():
+            after_import(library, partial(self._adapt, adapter))
+        if self._world.group.rank == 0:
+            self._own_resume.watch_files()
+
+    def _adapt(self, adapter: str, library: ModuleType) -> None:
+        import_module(adapter).install(library, self.open_run)
+
+    def _adapt_torch(self, torch: ModuleType) -> None:
+        OptimizerSteps(self.open_run, self._own_resume).install()
+        if torch.distributed.is_available():
+            patches.replace(patches.PROCESS_GROUP, *[self._opening_run] * len(patches.PROCESS_GROUP.targets))
+
+    def _opening_run(self, init_process_group: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(init_process_group)
+        def init(*args: Any, **kwargs: Any) -> Any:
+            self.open_run()
+            with self._connections.recording():
+                return init_process_group(*args, **kwargs)
+
+        return init
+
+    @property
+    def _is_left_alone(self) -> bool:
+        """Whether this is a forked child, or the script has opened a run of its own."""
+        return os.getpid() != self._pid or (self._run is None and self._world.startup.has_run)
+
+    def open_run(self) -> AdoptedRun | None:
+        """The run of the script; None if it is to be left alone. The first call needs all ranks."""
+        if self._is_left_alone or threading.current_thread() is not threading.main_thread():
+            return None
+        if self._run is None and not _has_imported_hpctrain():
+            self._run = AdoptedRun(self._script.name)
+            arguments, sys.argv = sys.argv, self._command
+            try:
+                with chdir(self._folder), self._own_resume.paused():  # Hydra may have changed the directory
+                    self._run.__enter__()
+            except HpctrainError as error:  # which the script must not catch
+                end_after_failure(error, self._world, self._run)
+            finally:
+                sys.argv = arguments
+        return self._run
+
+    def _end(self, error: BaseException | None) -> int:
+        run = self._run
+        code = error.code if isinstance(error, SystemExit) else error
+        is_stopped = code == Preempted.exit_code or bool(run and run.is_stopped_by_script)
+        if error and code and not (is_stopped or (run and run.summary)):
+            end_after_failure(error, self._world, run)
+        if is_stopped:
+            self._connections.shut_down()
+        run = self.open_run()
+        if run is None:
+            return Preempted.exit_code if is_stopped else 0
+        run.finish(is_stopped=is_stopped)
+        run.__exit__(None, None, None)
+        return Preempted.exit_code if run.summary["status"] == "preempted" else 0
+
+
+def _has_imported_hpctrain() -> bool:
+    """Whether a module of the script holds the package, its `Run` or its `fit`."""
+    package = sys.modules["hpctrain"]
+    fit = getattr(sys.modules.get("hpctrain.train.fit"), "fit", package)
+    entrances = {id(package), id(package.Run), id(fit)}
+    return any(
+        not entrances.isdisjoint(map(id, [*vars(module).values()]))
+        for name, module in [*sys.modules.items()]
+        if type(module) is ModuleType and name.partition(".")[0] != "hpctrain"
+    )

@@ -1,0 +1,55 @@
+"""Calls a function when the script has imported a library, which may read variables that the script sets before."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+Hook = Callable[[ModuleType], None]
+
+
+def after_import(name: str, hook: Hook) -> None:
+    """Call `hook` once with the module of this name: now, if it is loaded."""
+    if name in sys.modules:
+        hook(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _HookFinder(name, hook))
+
+
+class _HookFinder:
+    """It stays until the module is loaded, because libraries also search for one only to see that it is installed."""
+
+    def __init__(self, name: str, hook: Hook) -> None:
+        self._name = name
+        self._hook = hook
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            if spec := finder.find_spec(name, path, target):
+                spec.loader = spec.loader and _HookLoader(spec.loader, self._on_loaded)  # type: ignore[assignment]
+                return spec
+        return None
+
+    def _on_loaded(self, module: ModuleType) -> None:
+        self._name = ""
+        self._hook(module)
+
+
+class _HookLoader:
+    def __init__(self, loader: Any, hook: Hook) -> None:
+        self._loader = loader
+        self._hook = hook
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._hook(module)

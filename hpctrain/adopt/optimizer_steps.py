@@ -1,0 +1,60 @@
+"""`OptimizerSteps`: finds the steps of a script with its own loop, by torch's hooks for all optimizers.
+
+It never communicates, because the ranks of such a script need not make the same steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.own_resume import OwnResume
+from hpctrain.torch_support import patches
+
+
+class OptimizerSteps:
+    """Optimizers that take turns, as those of a GAN, make one step together."""
+
+    def __init__(self, open_run: Callable[[], AdoptedRun | None], own_resume: OwnResume) -> None:
+        self._open_run = open_run
+        self._own_resume = own_resume
+        self._num_steps = 0  # of this start
+        self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # in which each optimizer has updated
+        self._is_updating = False
+
+    def install(self) -> None:
+        """When torch is imported."""
+        patches.count_steps(self._before, self._after)
+
+    def _before(self, _: Any) -> None:
+        self._is_updating = True
+
+    def _after(self, optimizer: Any) -> None:
+        was_updating, self._is_updating = self._is_updating, False  # one step may call another
+        self._own_resume.stop_watching()
+        run = self._open_run()
+        if run is None or run.trainer or run.checkpoint or not was_updating:
+            return
+        if optimizer in self._last_steps:
+            is_step = self._last_steps[optimizer] == self._num_steps
+        else:
+            is_step = self._num_steps != 1  # a later phase or fold, unless it takes part in the first step
+        self._num_steps += is_step
+        self._last_steps[optimizer] = self._num_steps
+        if is_step:
+            self._end_step(run, optimizer)
+
+    def _end_step(self, run: AdoptedRun, optimizer: Any) -> None:
+        if self._num_steps == 1:
+            if run.world.rank == 0:
+                self._own_resume.report(run, optimizer)
+            weights = (weights for group in optimizer.param_groups for weights in group["params"])
+            run.begin_training(num_weights=sum(array.numel() for array in weights))
+        rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
+        run.count_step({"learning_rate": rate} if isinstance(rate, float) else {})
+        if 0 < run.settings.max_steps <= self._num_steps:
+            run.finish(is_stopped=False)
+            raise SystemExit(0)
+        run.stop_if_unheard()

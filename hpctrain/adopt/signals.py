@@ -1,0 +1,70 @@
+"""`SharedStopRequest`: a stop request beside the signal handlers of a script."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from types import FrameType
+
+from hpctrain.resilience.stop_request import StopRequest
+
+_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+
+
+class SharedStopRequest(StopRequest):
+    """It handles only signals that the script does not, and learns of the others by Python's wake-up descriptor.
+
+    Attributes:
+        forwards: whether a handler of SIGTERM, which is how torchrun asks for a stop, is also called for SIGUSR1.
+    """
+
+    forwards = True
+
+    def __enter__(self) -> SharedStopRequest:
+        for number in _SIGNALS:
+            if not callable(signal.getsignal(number)):
+                signal.signal(number, self._on_signal)
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        self._earlier_descriptor = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        self._has_got_sigterm = False
+        threading.Thread(target=self._listen, args=(reader,), name="hpctrain signals", daemon=True).start()
+        os.register_at_fork(after_in_child=self._leave_child_alone)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Another request while the process ends would change its exit code."""
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+    @property
+    def script_listens(self) -> bool:
+        """Whether the script has a handler for a stop."""
+        return any(map(self._is_of_script, _SIGNALS))
+
+    def _is_of_script(self, number: int) -> bool:
+        handler = signal.getsignal(number)
+        return callable(handler) and handler != self._on_signal
+
+    def _listen(self, reader: int) -> None:
+        while byte := os.read(reader, 1):
+            if byte[0] in _SIGNALS:
+                self.signal = signal.Signals(byte[0])
+                self._has_got_sigterm |= self.signal is signal.SIGTERM
+            if self._earlier_descriptor >= 0:  # that of asyncio
+                os.write(self._earlier_descriptor, byte)
+
+    def _on_signal(self, number: int, _: FrameType | None) -> None:
+        self.signal = signal.Signals(number)
+        is_unheard = not (self._has_got_sigterm or self._is_of_script(number))
+        if self.forwards and is_unheard and self._is_of_script(signal.SIGTERM):
+            self._has_got_sigterm = True
+            signal.raise_signal(signal.SIGTERM)
+
+    def _leave_child_alone(self) -> None:
+        """A pool ends its workers with SIGTERM, and launchers send SIGUSR1 to all processes of a rank."""
+        signal.set_wakeup_fd(-1)
+        for number, action in ((signal.SIGTERM, signal.SIG_DFL), (signal.SIGUSR1, signal.SIG_IGN)):
+            if signal.getsignal(number) == self._on_signal:
+                signal.signal(number, action)

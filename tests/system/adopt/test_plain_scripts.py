@@ -1,0 +1,129 @@
+"""Scripts for torchrun with their own loops, unchanged under the supervisor."""
+
+import json
+import shutil
+import signal
+import sys
+
+import pytest
+
+SECONDS = 400
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def supervise(start, repository, tmp_path):
+    shutil.copy(repository / "tests/support/programs/torchrun_loop.py", tmp_path / "loop.py")
+
+    def supervise(arguments, options="", program="loop.py"):
+        line = f"hpctrain supervise --ranks 2 {options} run.dir=run run.curves=false -- {program} {arguments}"
+        return start(*line.split(), cwd=tmp_path)
+
+    return supervise
+
+
+def summary(folder):
+    return json.loads((folder / "run" / "summary.json").read_text())
+
+
+@pytest.mark.parametrize("program", ["-m loop", pytest.param("./command", marks=slow)])
+def test_a_script_is_a_run(supervise, tmp_path, program):
+    (tmp_path / "command").write_text(f"#!{sys.executable}\nimport sys\nfrom loop import main\nsys.exit(main())\n")
+    (tmp_path / "command").chmod(0o755)
+    done = supervise("", "checkpoint.backup=elsewhere", program).finish(SECONDS)
+    assert done.returncode == 0
+    assert (summary(tmp_path)["status"], summary(tmp_path)["steps"]) == ("completed", 12)
+    assert done.stdout.count("resumes only from its own files") == 1
+    assert "no effect of checkpoint.backup" in done.stdout
+    assert {path.name for path in (tmp_path / "work").iterdir()} == {"last.pt", "result.txt"}
+
+
+@slow
+@pytest.mark.parametrize("launcher", ["local", "mpirun"])
+@pytest.mark.parametrize(("fault", "cause"), [("raise", "rank 1: ValueError: a bad sample"), ("kill", "rank 1 of 2")])
+def test_a_restart_names_the_rank_that_failed_first(supervise, tmp_path, launcher, fault, cause):
+    assert supervise(f"--fault {fault}", f"--launcher {launcher}").finish(SECONDS).returncode == 0
+    result = summary(tmp_path)
+    assert (result["steps"], result["restarts"], result["lost_steps"]) == (12, 1, 1)
+    assert result["restart_causes"][0].startswith(cause)
+
+
+@slow
+def test_restarts_go_on_while_it_gets_further_and_end_with_the_weights_of_torchrun(supervise, launch, tmp_path):
+    assert supervise("--steps 25 --optimizer SGD --fault kill --faults 4").finish(SECONDS).returncode == 0
+    assert summary(tmp_path)["restarts"] == 4
+    restarted = (tmp_path / "work").rename(tmp_path / "restarted")
+    line = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 loop.py --steps 25 --optimizer SGD"
+    assert launch(*line.split(), cwd=tmp_path, timeout=SECONDS).returncode == 0
+    assert (restarted / "result.txt").read_text() == (tmp_path / "work" / "result.txt").read_text()
+
+
+@slow
+def test_a_script_that_begins_again_is_given_up(supervise):
+    done = supervise("--fault raise --faults 99 --forgets").finish(SECONDS)
+    assert done.returncode == 1
+    assert "3 starts without progress" in done.stderr
+    assert "seems to have begun again" in done.stdout
+
+
+@slow
+@pytest.mark.parametrize(
+    ("fault", "shown"), [("hang", "rank 1: in read_from_dead_disk"), ("freeze --rank 0", "rank 0: silent")]
+)
+def test_a_stall_is_reported_with_each_stack(supervise, tmp_path, fault, shown):
+    done = supervise(f"--fault {fault}", "comm.stall_seconds=5").finish(SECONDS)
+    assert done.returncode == 0
+    assert shown in done.stderr
+    assert "backward" in done.stderr
+    assert summary(tmp_path)["restart_causes"][0].startswith("stall")
+
+
+@slow
+@pytest.mark.parametrize(("handled", "launcher"), [("", "mpirun"), ("SIGTERM", "local"), ("SIGUSR1", "mpirun")])
+def test_a_stop_request_reaches_its_handlers_once_and_is_no_completion(supervise, tmp_path, handled, launcher):
+    running = supervise(f"--steps 99 --fault wait --handles={handled}", f"--launcher {launcher}")
+    running.wait_until(lambda: "waits" in running.stdout, "the 7th step", SECONDS)
+    running.process.send_signal(signal.SIGUSR1)
+    done = running.finish(SECONDS)
+    assert (done.returncode, summary(tmp_path)["status"]) == (75, "preempted")
+    assert [done.stdout.count(f"rank {rank} has heard") for rank in range(2)] == [bool(handled)] * 2
+
+
+@slow
+@pytest.mark.parametrize(
+    ("arguments", "options", "message"), [("--stpes 3", "", "unrecognized"), ("", "privacy.noise=1", "get no noise")]
+)
+def test_bad_input_is_not_retried(supervise, arguments, options, message):
+    done = supervise(arguments, options).finish(SECONDS)
+    assert done.returncode == 2
+    assert message in done.stderr
+    assert "restart" not in done.stderr
+
+
+@slow
+def test_ranks_may_make_different_steps_with_any_optimizers(supervise, tmp_path):
+    (tmp_path / "loop.py").write_text("""
+import os, torch
+class Own(torch.optim.SGD):
+    def step(self):
+        super().step()
+torch.distributed.init_process_group("gloo")
+first, second, later = (kind([torch.ones(1)], 0.1) for kind in (Own, torch.optim.SGD, torch.optim.Adam))
+compiled = torch.compile(lambda: later.step(), backend="eager")
+if os.environ["RANK"] == "0":
+    for _ in range(3):
+        first.step()
+        second.step()
+    for _ in range(4):
+        compiled()
+""")
+    assert supervise("", "--restarts 0").finish(SECONDS).returncode == 0
+    assert summary(tmp_path)["steps"] == 7
+
+
+def test_a_script_that_imports_its_run_in_a_hidden_way_keeps_it(supervise, tmp_path):
+    (tmp_path / "loop.py").write_text("__import__('hidden')")
+    (tmp_path / "hidden.py").write_text("import hpctrain\nwith hpctrain.Run() as run:\n    run.step(loss=1)\n")
+    assert supervise("").finish(SECONDS).returncode == 0
+    assert summary(tmp_path)["final"] == {"train_loss": 1}
+    assert not (tmp_path / "run" / "run-2").exists()
