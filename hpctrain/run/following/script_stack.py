@@ -38,6 +38,7 @@ class ScriptLine:
     """Where a function of the script stands.
 
     Attributes:
+        end: the line and column at which its call ends, which is after those of the arguments.
         around: the loops that have it in their body, outermost first.
         header_of: the loop that has it in its header.
         callee: the name of the function that it is calling, if any.
@@ -47,6 +48,7 @@ class ScriptLine:
 
     site: CallSite
     number: int = 0
+    end: tuple[int, int] = (0, 0)
     around: tuple[SourceLoop, ...] = ()
     header_of: SourceLoop | None = None
     callee: str = ""
@@ -77,7 +79,7 @@ class ScriptCall:
 
     def comes_after(self, other: ScriptCall) -> bool:
         """Whether it is further down in the source, in the innermost function that both go through."""
-        return [line.number for line in self.lines] > [line.number for line in other.lines]
+        return [line.end for line in self.lines] > [line.end for line in other.lines]
 
     @property
     def checksum(self) -> int:
@@ -136,13 +138,14 @@ def _describe(frame: FrameType, first_line: int) -> ScriptLine:
     code, number = frame.f_code, frame.f_lineno or 0
     text = linecache.getline(code.co_filename, number)
     loops = [] if code.co_name in _EXPRESSIONS else loops_at(code.co_filename, number)
-    _, _, column, _ = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
+    _, last_line, column, last_column = next(islice(code.co_positions(), max(frame.f_lasti, 0) // 2, None))
     column = len(text) - len(text.lstrip()) if column is None else column
     header_of = next((loop for loop in loops if loop.has_in_header(number, column)), None)
     callee = re.match(rb"(?:\w+\.)*(\w+)\(", text.encode()[column:])
     return ScriptLine(
         site=CallSite(frame.f_globals.get("__name__", ""), code.co_name, _checksum(text)),
         number=number,
+        end=(number, 0) if header_of else (last_line or number, last_column or 0),
         around=tuple(loop for loop in loops if loop.has_in_body(number, column) and not loop.has_in_body(first_line)),
         header_of=header_of,
         callee=callee[1].decode() if callee else "",

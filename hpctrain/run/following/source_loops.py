@@ -11,6 +11,7 @@ import sys
 import warnings
 from collections.abc import Iterator
 from functools import cache, cached_property
+from operator import attrgetter
 from pathlib import Path
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
@@ -37,7 +38,9 @@ class SourceLoop:
         return (first.lineno, first.col_offset) <= (line, column) and line <= _last_line(last)
 
     def goes_on_after(self, line: int) -> bool:
-        return self._node.body[-1].lineno > line
+        last = self._node.body[-1]
+        is_after_semicolon = last.col_offset > self._node.body[0].col_offset
+        return last.lineno > line or is_after_semicolon
 
     def calls(self, name: str) -> bool:
         """Whether its header calls a function of this name."""
@@ -108,7 +111,7 @@ class SourceLoop:
         for assignment in calls:
             if self.has_in_body(assignment.lineno) and ast.unparse(assignment) in before:
                 names = _names_in(assignment.targets[0])
-                first = min((part for part in mentions if part.id in names), key=lambda part: part.lineno)
+                first = min((part for part in mentions if part.id in names), key=attrgetter("lineno", "col_offset"))
                 is_plain = isinstance(assignment.targets[0], ast.Name | ast.Tuple)
                 if is_plain and isinstance(first.ctx, ast.Load) and _is_in_every_round(assignment, self._node):
                     return first.id

@@ -74,8 +74,9 @@ class Console(Reporter):
         self.say("")
         since = " since the last start" * bool(summary.get("restarts"))
         steps, total = summary.get("steps", self._info.first_step + self._steps), self._info.total_steps
+        of_total = f" of {total:,}" if total and total >= steps else ""  # a script's total is that of its first loop
         self.say(
-            f"{status}: {steps:,}{f' of {total:,}' * bool(total)} steps, {formatting.duration(wall)}{since}",
+            f"{status}: {steps:,}{of_total} steps, {formatting.duration(wall)}{since}",
             "bold green" if status == "completed" else "bold red",
         )
         self._table(results(summary, has_epochs=bool(self._info.epochs)))

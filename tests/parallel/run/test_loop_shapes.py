@@ -342,6 +342,18 @@ for fold in range(s.state.setdefault("fold", 0), 3):
     assert_resumes(folder, as_function(body), body)
 
 
+@pytest.mark.slow
+def test_a_batch_may_be_read_in_the_line_of_the_step(folder, as_function):
+    body = """
+a, _ = s.loaders()
+for epoch in run.epochs(2):
+    batches = Preloading(a); batch = next(batches)
+    while batch is not None:
+        s.train(batch); batch = next(batches, None)
+"""
+    assert_resumes(folder, as_function(body), body, stops=[1], size=16)
+
+
 class Noisy(torch.optim.SGD):
     def step(self):
         super().step()
@@ -380,6 +392,7 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
             "x = s.draw()\nfor _ in run.steps(4):\n    s.train(x)\n    x = s.draw()",
             "composed.py:5 gets x from the step",
         ),
+        ("x = s.draw()\nfor _ in run.steps(4):\n    s.train(x + 0); x = s.draw()", "composed.py:5 gets x from"),
         ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
         (
             "for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))",
