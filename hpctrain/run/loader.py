@@ -97,9 +97,15 @@ class RunLoader:
 
     def _batches(self, current: LoaderPass) -> Generator[LoadedBatch]:
         replica, start = self._loop.replica(), current.num_batches
-        if current.call.innermost.callee == "cycle" and isinstance(self.source, IndexedSource):
+        is_cycled = current.call.innermost.callee == "cycle"
+        if is_cycled and (isinstance(self.source, IndexedSource) or hasattr(self.source, "sampler")):
             # `itertools.cycle` would repeat only the rest of a resumed pass, and without telling the run.
-            with closing(self.source.batches(current.key, replica, 0, None)) as batches:
-                yield from islice(cycle(batches), start % self.source.length, None)
-        else:
-            yield from self.source.batches(current.key, replica, start, current.state)
+            with closing(self.source.batches(current.key, replica, 0, current.state)) as batches:
+                yield from islice(cycle(batches), start, None)
+            return
+        if is_cycled:
+            self._loop.note_once(
+                "the run cannot be resumed exactly, because itertools.cycle would repeat only the rest of a stream: "
+                "use `while True: yield from loader`"
+            )
+        yield from self.source.batches(current.key, replica, start, current.state)

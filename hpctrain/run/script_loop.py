@@ -256,7 +256,8 @@ class ScriptLoop:
 
     def _load_sources(self) -> None:
         """On its way to the checkpoint the script may have drawn from them, such as a first batch to look at."""
-        in_use = {one.source for one in self.passes.active if one.has_steps and one.batch}
+        # A resumed iterator may already be in its next pass, which has no steps yet.
+        in_use = {one.source for one in self.passes.active if one.batch and (one.has_steps or one.feed.is_shared)}
         for source, state in zip(self._streams, self._stream_ends, strict=False):
             if source.description not in in_use:
                 source.ended = state

@@ -57,7 +57,9 @@ class Feed:
     _num_per_step: int = 1
 
     def add(self, current: LoaderPass, batch: LoadedBatch) -> None:
-        self.marks.append((current, current.num_batches, current.state))
+        # Only a sampler's state is a function. That of any batch also has the state in which the pass began.
+        state = batch.state if callable(batch.state) and not current.num_batches else current.state
+        self.marks.append((current, current.num_batches, state))
         self.num_read += 1
         self._samples_read = (self._samples_read[0] + batch.global_size, self._samples_read[1] + batch.num_samples)
 

@@ -76,6 +76,7 @@ class _Draws:
         self.waiting: deque[tuple[dict[int, Any], int]] = deque()
         self.num_calls = 0
         self.checksum = 0
+        self.is_open = True
 
     def draw(self, number: int, *, keep: bool = True) -> None:
         self.num_calls += number
@@ -184,6 +185,7 @@ class SamplerPasses:
         draws.draw(start, keep=False)
         if saved:
             self._catch_up(draws, saved)
+        is_nested = self._newest is not None and self._newest.is_open
         self._newest = draws
         self._open_length = length
         number = start
@@ -194,20 +196,21 @@ class SamplerPasses:
                 # Looking ahead would delay what the script changes in the sampler, so a stated length is believed.
                 is_last = number >= (length or 0) and not draws.has_more()
                 if number == start + 1 or is_last:
-                    self._note_unsaved_state(begin)
+                    self._note_unsaved_state(begin, is_nested=is_nested)
                 yield DrawnBatch(indices, total, is_last, partial(self._state_of_pass, begin, draws, total))
         finally:
             self._open_length = None
+            draws.is_open = False
         if not number:
             raise DataError(f"the {self.name} gives no batch: each iter() of it must begin a new pass")
 
     def _state_of_pass(self, begin: Mapping[str, Any], draws: _Draws, total: int) -> dict[str, Any]:
-        now = self.state_dict() if draws is self._newest else None  # else it belongs to a later pass
+        now = self.state_dict() if draws.is_open or draws is self._newest else None  # else of the next pass
         return {"begin": begin, "checksum": total, "calls": draws.num_calls, "now": now}
 
     def _catch_up(self, draws: _Draws, saved: Mapping[str, Any]) -> None:
         """Draw the batches that had been read ahead, and restore what the script had changed during the pass."""
-        if draws.checksum != saved["checksum"]:
+        if draws.num_calls and draws.checksum != saved["checksum"]:
             self._note(
                 f"the {self.name} does not repeat the first {draws.num_calls:,} batches of its pass, so the resumed "
                 "run may get other samples than an undisturbed one: seed it, and change it only between passes"
@@ -234,7 +237,12 @@ class SamplerPasses:
                     break  # it passes the call on to those that it wraps
         self._given_epochs = self._epoch_attributes()
 
-    def _note_unsaved_state(self, begin: Mapping[str, Any]) -> None:
+    def _note_unsaved_state(self, begin: Mapping[str, Any], *, is_nested: bool) -> None:
+        if is_nested and not same(begin, self.state_dict()):
+            self._note(
+                f"two open passes change the state of the {self.name}, so the run cannot be resumed exactly: give the "
+                "evaluation a loader with a sampler of its own"
+            )
         parts = self._state.parts().values()
         has_iterator = any(isinstance(part, Iterator) and not hasattr(part, "__dict__") for part in parts)
         if has_iterator and not any(hasattr(part, "state_dict") for part in parts):

@@ -11,7 +11,7 @@ from textwrap import indent
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
 import hpctrain
 from hpctrain.errors import ModelError
@@ -230,6 +230,9 @@ class Script:
     def loaders(self):
         """With 13 samples, the last batch has none for a second rank."""
         points = torch.arange(6 * self.size, dtype=torch.float64).reshape(2, -1, 3).square().sin()
+        if self.shuffle == "by a sampler":
+            samplers = [RandomSampler(part, generator=torch.Generator().manual_seed(1)) for part in points]
+            return [self.run.loader(sampler.data_source, 4, sampler=sampler) for sampler in samplers]
         return [self.run.loader(part, 4, self.shuffle) for part in points]
 
     def draw(self):
@@ -352,6 +355,17 @@ for epoch in run.epochs(2):
         s.train(batch); batch = next(batches, None)
 """
     assert_resumes(folder, as_function(body), body, stops=[1], size=16)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LOOPS)
+def test_each_loop_resumes_a_sampler_with_its_own_generator(group, folder, as_function, name, capfd):
+    body = compose(random.Random(f"{name} sampled"), [name]).replace("end += 8", "end += 14")
+    if "+= s.evaluate(a)" in body:
+        until_complete(folder, as_function(body), shuffle="by a sampler")
+        assert ("two open passes" in capfd.readouterr().out) == (group.rank == 0)
+    else:
+        assert_resumes(folder, as_function(body), body, shuffle="by a sampler")
 
 
 class Noisy(torch.optim.SGD):
