@@ -40,6 +40,12 @@ class BatchWindow:
                 LoadedBatch(None, batch.num_samples, batch.global_size, batch.is_last, None, batch.places)
             )
 
+    def leave_out(self, since: int, clock: int, num_uses: int) -> None:
+        """The uses from `since` to `clock` were of another pass, so a queue may still be filling."""
+        has_no_step = clock - since == num_uses - self._num_uses
+        if self.has_queue and not self._first_bursts and self._clock == since and has_no_step:
+            self._clock, self._num_uses = clock, num_uses
+
     def close(self) -> None:
         """The script has no more of these batches."""
         self._is_exhausted, self._uses_per_batch = True, 0.0

@@ -127,7 +127,7 @@ class LoaderPasses:
         feed = Feed(
             self._position.section, first_read.checksum, BatchWindow(has_queue=has_queue), first_read.is_in_thread
         )
-        current = LoaderPass(source, loader, 0, feed, call, self._stack.rounds(), length=length)
+        current = LoaderPass(source, loader, 0, feed, call, self._stack.rounds(), length=length, began=self.clock)
         saved = None
         if previous := self._predecessor(current):
             current.feed = feed = previous.feed
@@ -186,6 +186,8 @@ class LoaderPasses:
         """It has no more batches, or the script has let go of it."""
         feed = current.feed
         current.is_open, current.batch, current.state = False, None, None
+        for other in self.open_passes:
+            other.feed.window.leave_out(current.began, self.clock, self.num_uses)
         if is_exhausted:
             feed.window.add(None, self.clock, self.num_uses)
             self._just_ended.append(current)

@@ -107,6 +107,7 @@ class LoaderPass:
         length: of the pass, if it is known.
         is_inner: whether it began in a round of a loop that a resumed script leaves out; None until the next step.
         steps_loop: the number of the loop over `run.steps` that made its last step, or 0.
+        began: the clock of `LoaderPasses` at its first batch.
     """
 
     source: str
@@ -124,6 +125,7 @@ class LoaderPass:
     length: int | None = None
     is_inner: bool | None = None
     steps_loop: int = 0
+    began: int = 0
 
     def advance(self, batch: LoadedBatch) -> None:
         """The script gets this batch."""
