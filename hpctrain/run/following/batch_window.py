@@ -43,7 +43,7 @@ class BatchWindow:
     def leave_out(self, since: int, clock: int, num_uses: int) -> None:
         """The uses from `since` to `clock` were of another pass, so a queue may still be filling."""
         has_no_step = clock - since == num_uses - self._num_uses
-        if self.has_queue and not self._first_bursts and self._clock == since and has_no_step:
+        if not self._first_bursts and self._clock == since and has_no_step:
             self._clock, self._num_uses = clock, num_uses
 
     def close(self) -> None:

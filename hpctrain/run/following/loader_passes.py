@@ -187,7 +187,8 @@ class LoaderPasses:
         feed = current.feed
         current.is_open, current.batch, current.state = False, None, None
         for other in self.open_passes:
-            other.feed.window.leave_out(current.began, self.clock, self.num_uses)
+            if not other.feed.headers:
+                other.feed.window.leave_out(current.began, self.clock, self.num_uses)
         if is_exhausted:
             feed.window.add(None, self.clock, self.num_uses)
             self._just_ended.append(current)

@@ -82,12 +82,19 @@ class SetUpEdits:
         for label, edit in edits.items():
             if edit[0] == edit[1] or not self._may_be_set(options[label], is_before_loops=is_before_loops):
                 continue
+            if self._is_same_program and self._was_made_anywhere(label, edit):
+                continue
             earlier = self._recorded.get(place, {}).get(label)
             # An edited script may go back to the first rate. Before `track`, that is rather a new scheduler's doing.
             may_be_new_line = options[label].is_of_optimizer and not (self._is_same_program or ends_with_track)
             if not earlier or not _is_same_edit(edit, earlier) or (may_be_new_line and earlier[0] == earlier[1]):
                 self._set_anew.add(label)
                 self._recorded.setdefault(place, {})[label] = edit
+
+    def _was_made_anywhere(self, label: str, edit: tuple[Any, Any]) -> bool:
+        """If the script itself leaves out a finished loop, the set-up before that ends at another place."""
+        earlier = [edits[label] for edits in self._recorded.values() if label in edits]
+        return any(before != after and _is_same_edit(edit, (before, after)) for before, after in earlier)
 
     def _may_be_set(self, option: _Option, *, is_before_loops: bool) -> bool:
         """Whether another value is more likely meant than computed from the weights of a later step."""
