@@ -57,7 +57,9 @@ class Feed:
     _num_per_step: int = 1
 
     def add(self, current: LoaderPass, batch: LoadedBatch) -> None:
-        self.marks.append((current, current.num_batches, current.state))
+        # Only a sampler's state is a function. That of any batch also has the state in which the pass began.
+        state = batch.state if callable(batch.state) and not current.num_batches else current.state
+        self.marks.append((current, current.num_batches, state))
         self.num_read += 1
         self._samples_read = (self._samples_read[0] + batch.global_size, self._samples_read[1] + batch.num_samples)
 
@@ -105,6 +107,7 @@ class LoaderPass:
         length: of the pass, if it is known.
         is_inner: whether it began in a round of a loop that a resumed script leaves out; None until the next step.
         steps_loop: the number of the loop over `run.steps` that made its last step, or 0.
+        began: the clock of `LoaderPasses` at its first batch.
     """
 
     source: str
@@ -122,6 +125,7 @@ class LoaderPass:
     length: int | None = None
     is_inner: bool | None = None
     steps_loop: int = 0
+    began: int = 0
 
     def advance(self, batch: LoadedBatch) -> None:
         """The script gets this batch."""

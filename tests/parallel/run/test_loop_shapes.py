@@ -11,7 +11,7 @@ from textwrap import indent
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
 import hpctrain
 from hpctrain.errors import ModelError
@@ -230,6 +230,9 @@ class Script:
     def loaders(self):
         """With 13 samples, the last batch has none for a second rank."""
         points = torch.arange(6 * self.size, dtype=torch.float64).reshape(2, -1, 3).square().sin()
+        if self.shuffle == "by a sampler":
+            samplers = [RandomSampler(part, generator=torch.Generator().manual_seed(1)) for part in points]
+            return [self.run.loader(sampler.data_source, 4, sampler=sampler) for sampler in samplers]
         return [self.run.loader(part, 4, self.shuffle) for part in points]
 
     def draw(self):
@@ -342,6 +345,29 @@ for fold in range(s.state.setdefault("fold", 0), 3):
     assert_resumes(folder, as_function(body), body)
 
 
+@pytest.mark.slow
+def test_a_batch_may_be_read_in_the_line_of_the_step(folder, as_function):
+    body = """
+a, _ = s.loaders()
+for epoch in run.epochs(2):
+    batches = Preloading(a); batch = next(batches)
+    while batch is not None:
+        s.train(batch); batch = next(batches, None)
+"""
+    assert_resumes(folder, as_function(body), body, stops=[1], size=16)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LOOPS)
+def test_each_loop_resumes_a_sampler_with_its_own_generator(group, folder, as_function, name, capfd):
+    body = compose(random.Random(f"{name} sampled"), [name]).replace("end += 8", "end += 14")
+    if "+= s.evaluate(a)" in body:
+        until_complete(folder, as_function(body), shuffle="by a sampler")
+        assert ("two open passes" in capfd.readouterr().out) == (group.rank == 0)
+    else:
+        assert_resumes(folder, as_function(body), body, shuffle="by a sampler")
+
+
 class Noisy(torch.optim.SGD):
     def step(self):
         super().step()
@@ -380,6 +406,7 @@ def test_random_splits_factors_and_updates_are_those_of_an_undisturbed_run(folde
             "x = s.draw()\nfor _ in run.steps(4):\n    s.train(x)\n    x = s.draw()",
             "composed.py:5 gets x from the step",
         ),
+        ("x = s.draw()\nfor _ in run.steps(4):\n    s.train(x + 0); x = s.draw()", "composed.py:5 gets x from"),
         ("n = 0\nwhile n < 4:\n    n += 1\n    s.train(next(batches))", "composed.py:5 would begin again"),
         (
             "for _ in run.epochs(1):\n  for _ in range(4):\n    s.train(next(batches))",
