@@ -1,0 +1,221 @@
+"""`LoaderReplay`: resumes a pass over a script's own DataLoader, with the batches of an undisturbed run.
+
+A resumed pass begins with the generators and the sampler that it began with at first, and reads the used batches again.
+Only that brings workers, streams and their random augmentation to the same state.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from copy import deepcopy
+from functools import partial
+from itertools import chain
+from multiprocessing import resource_tracker
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from hpctrain.arrays.global_generators import generators_kept, global_generators
+from hpctrain.errors import SettingsError
+from hpctrain.run.loading.torch_sampler_state import GENERATORS, SamplerState, same
+
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+_DATA_PARTS = ("dataset", "datasets", "transform", "transforms", "collate_fn")
+
+
+def generator_states() -> dict[str, Any]:
+    """Return the states of this rank's global random generators."""
+    return {name: generator.get() for name, generator in global_generators().items()}
+
+
+def set_generator_states(states: Mapping[str, Any]) -> None:
+    """Load what `generator_states` has returned."""
+    for name, generator in global_generators().items():
+        if name in states:
+            generator.set(states[name])
+
+
+class LoaderReplay:
+    """Iterate over this in place of the loader. Its state differs by rank, and no method communicates.
+
+    Resuming leaves the global generators alone: the caller saves and sets those of the checkpoint.
+
+    Attributes:
+        reads_ahead: whether the caller holds one batch that it has not trained on. A resumed pass begins with that.
+    """
+
+    def __init__(self, loader: Any, note: Callable[[str], None], *, reads_ahead: bool = False) -> None:
+        """`loader` is a DataLoader or any other iterable."""
+        self.loader = loader
+        self.reads_ahead = reads_ahead
+        self._note = note
+        self._has_workers = bool(getattr(loader, "num_workers", 0))
+        self._keeps_workers = self._has_workers and getattr(loader, "persistent_workers", False)
+        self._is_stateful = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+        sources = {name: getattr(loader, name, None) for name in ("sampler", "batch_sampler")}
+        sources["generators"] = [*_generators_in(loader)]
+        self._sampler = SamplerState(sources, getattr(loader, "dataset", None))
+        self._num_passes = 0
+        self._num_batches = 0
+        self._is_over = True
+        self._marks: dict[str, Any] = {}  # the states before iter(), the first batch and the latest batch
+        self._resumed_pass: Iterator[Any] | None = None
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        if self._resumed_pass is not None:
+            batches, self._resumed_pass = self._resumed_pass, None
+            return batches
+        self._num_passes += 1
+        self._num_batches = 0
+        self._is_over = False
+        self._marks = {"iter": self._mark()}
+        return self._counted(sheltered_iter(self.loader))
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        while True:
+            if not self._num_batches:  # without workers, a sampler shuffles only now
+                self._marks["first"] = self._mark()
+            elif self.reads_ahead and not self._has_workers:
+                self._marks["latest"] = {"generators": generator_states()}
+            if self.reads_ahead and self._is_stateful:
+                self._marks["loader"] = deepcopy(self.loader.state_dict())
+            try:
+                batch = next(batches)
+            except StopIteration:
+                self._is_over = True
+                return
+            self._num_batches += 1
+            yield batch
+
+    def _mark(self) -> dict[str, Any]:
+        return {"generators": generator_states(), "sampler": self._sampler.snapshot()}
+
+    def _go_to(self, mark: Mapping[str, Any]) -> None:
+        set_generator_states(mark["generators"])
+        if "sampler" in mark:
+            self._sampler.load(mark["sampler"])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position in the present pass."""
+        marks = {**self._marks, "now": self._mark()}
+        if self._is_stateful and (self._is_over or not self.reads_ahead):
+            marks["loader"] = self.loader.state_dict()
+        return {"passes": self._num_passes, "batches": self._num_batches, "is_over": self._is_over, "marks": marks}
+
+    def resume(self, state: Mapping[str, Any], *, in_pass: bool = True) -> None:
+        """Go to a saved position. The next `iter()` gives the rest of that pass, or a new pass if not `in_pass`.
+
+        Raises SettingsError if the loader ends before that position.
+        """
+        self._num_passes = state["passes"]
+        self._num_batches = state["batches"]
+        self._is_over = state["is_over"] or not in_pass
+        self._marks = dict(state["marks"])
+        rest: Iterator[Any] = iter(())
+        with generators_kept():
+            if "loader" in self._marks:
+                self.loader.load_state_dict(self._marks["loader"])
+                self._note("a loader resumes by its own load_state_dict(), which decides whether that is exact")
+                if not self._is_over:
+                    rest = self._counted(sheltered_iter(self.loader))
+            else:
+                self._start_persistent_workers()
+                if not self._is_over:
+                    rest = self._read_again()
+                self._go_to(self._marks["now"])
+        self._resumed_pass = rest if in_pass else None
+
+    def _start_persistent_workers(self) -> None:
+        """Only the pass that starts them draws a seed, so a later pass must find them running."""
+        earlier_passes = self._num_passes if self._is_over else self._num_passes - 1
+        if self._keeps_workers and earlier_passes:
+            self._go_to(self._marks["now"])  # or each launch would repeat the augmentation of the first epoch
+            sheltered_iter(self.loader)
+            self._note(
+                "persistent workers start anew: the order of samples is kept, but random numbers that the workers "
+                "draw differ from an undisturbed run. With persistent_workers=False they are the same"
+            )
+
+    def _read_again(self) -> Iterator[Any]:
+        self._go_to(self._marks["iter"])
+        batches = sheltered_iter(self.loader)
+        if not self._num_batches:
+            return self._counted(batches)
+        self._go_to(self._marks["first"])
+        batch = self._next_again(batches)
+        after_first = generator_states()
+        has_latest = "latest" in self._marks and self._num_batches > 1
+        for _ in range(self._num_batches - 1 - has_latest):
+            batch = self._next_again(batches)
+        self._check_draws(after_first, self._marks["latest" if has_latest else "now"]["generators"])
+        if has_latest:
+            self._go_to(self._marks["latest"])
+            batch = self._next_again(batches)
+        return chain([batch] if self.reads_ahead else [], self._counted(batches))
+
+    def _next_again(self, batches: Iterator[Any]) -> Any:
+        try:
+            return next(batches)
+        except StopIteration:
+            raise SettingsError(
+                f"the checkpoint is at batch {self._num_batches} of a loader that now ends earlier: restore the data "
+                "and the batch size, or start again in another run.dir"
+            ) from None
+
+    def _check_draws(self, before: Mapping[str, Any], expected: Mapping[str, Any]) -> None:
+        """Draws that alternated with those of the model cannot be repeated. Those for a used sample do not matter."""
+        is_indexed = isinstance(self.loader, DataLoader) and not isinstance(self.loader.dataset, IterableDataset)
+        if is_indexed and not self._has_workers:
+            return
+        for name, state in generator_states().items():
+            if not same(state, before.get(name)) and not same(state, expected.get(name)):
+                self._note(
+                    f"a sampler or stream shares the global generator of {name} with the training, so the rest of this "
+                    "epoch may have other samples than an undisturbed run: give it a generator of its own"
+                )
+
+
+def _generators_in(part: Any, depth: int = 6) -> Iterator[Any]:
+    """Yield the generators of a loader, its data sets and their transforms."""
+    for name, value in getattr(part, "__dict__", {}).items():
+        if isinstance(value, GENERATORS):
+            yield value
+        elif name in _DATA_PARTS and depth:
+            is_several = name.endswith("s") and isinstance(value, list | tuple)
+            for child in value if is_several else [value]:
+                yield from _generators_in(child, depth - 1)
+
+
+def sheltered_iter(loader: Any) -> Iterator[Any]:
+    """Return `iter(loader)`, with workers that outlive a stop request: Slurm signals every process of a job."""
+    if not (isinstance(loader, DataLoader) and loader.num_workers):
+        return iter(loader)
+    if (loader.multiprocessing_context or multiprocessing).get_start_method() != "fork":
+        resource_tracker.ensure_running()  # its start would unblock the signals
+    init_of_script = loader.worker_init_fn
+    loader.worker_init_fn = partial(_start_worker, init_of_script, os.getpid())
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    try:
+        return iter(loader)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        loader.worker_init_fn = init_of_script
+
+
+def _start_worker(init_of_script: Callable[[int], None] | None, rank_pid: int, number: int) -> None:
+    def end_when_rank_asks() -> None:
+        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != rank_pid:
+            pass
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    threading.Thread(target=end_when_rank_asks, daemon=True).start()
+    if init_of_script:
+        init_of_script(number)
