@@ -78,6 +78,10 @@ class LoaderReplay:
         self._marks = {"iter": self._mark()}
         return self._counted(sheltered_iter(self.loader))
 
+    def skip_pass(self) -> None:
+        """Let the next `iter()` give nothing, and start no workers."""
+        self._resumed_pass = iter(())
+
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         while True:
             if not self._num_batches:  # without workers, a sampler shuffles only now

@@ -155,7 +155,7 @@ class TrackedState:
                 self._as_loaded.pop(name, None)
             if is_new[name] or loads_known:
                 self._load(name, may_differ=may_differ)
-            if name not in self._models:
+            if name not in self._models and not getattr(named[name], "may_be_infinite", False):
                 self._not_finite[name] = {*not_finite_parts(self._stateful(name).get())}
 
     @property

@@ -1,0 +1,394 @@
+"""`LightningFit`: one call of `Trainer.fit`, with its steps, saves and resume.
+
+A fit is saved after a batch, before the validation that may follow, and at its end. A resumed one goes through
+Lightning's ordinary start of a fit and an epoch, so that hooks set up what no checkpoint holds. It is then loaded a
+second time, which undoes what those hooks have done to the saved state.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import copy
+from hashlib import sha256
+from math import ceil, inf
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.lightning_position import FitPosition, certain_validation_batches, load_progress, replays_of
+from hpctrain.adopt.lightning_records import FitRecords
+from hpctrain.adopt.lightning_values import pack, unpack
+from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
+from hpctrain.arrays.global_generators import generators_kept
+from hpctrain.checkpoint.publish import not_finite_error
+from hpctrain.errors import SettingsError
+from hpctrain.run.not_finite import nan_parameters
+
+_LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
+
+Original = Callable[..., Any]
+
+
+class LightningFit:
+    """The adapter makes it a Callback. Methods that take an `original` stand in for that method of Lightning.
+
+    Attributes:
+        is_skipping_data: whether Lightning is beginning a pass that the resume will replace.
+    """
+
+    def __init__(self, library: ModuleType, run: AdoptedRun, records: FitRecords, trainer: Any, module: Any) -> None:
+        self._library = library
+        self._run = run
+        self._records = records
+        self._note = records.note
+        self._trainer = trainer
+        self._epoch_loop = trainer.fit_loop.epoch_loop
+        self._label = run.world.comm.gather_objects(_label(trainer, module))[0]
+        self._number = records.next_number(self._label)
+        self._saved = records.by_number.get(self._number)  # until it is loaded
+        self._path = str(run.checkpoint.path) if run.checkpoint else ""
+        self.is_skipping_data = False
+        self._loader_origin: dict[str, Any] = self._saved["position"]["loader_origin"] if self._saved else {}
+        self._losses: list[torch.Tensor] = []
+        self._num_samples = 0
+        self._has_new_batch = False
+        self._validation_seconds = inf
+        self._save_seconds = 0.0
+        self._may_stop_validation = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the trainer, such as in a spawned worker, gets a callback that does nothing."""
+        return self._library.Callback, ()
+
+    # Resuming
+
+    @property
+    def is_resuming_epoch(self) -> bool:
+        """Whether the position in an unfinished epoch is still to be loaded."""
+        return bool(self._saved and not self._saved["facts"]["is_finished"])
+
+    def choose_checkpoint(self, named: Any) -> Any:
+        """Return the `ckpt_path`: the one that the script has named only if the run has nothing of this fit."""
+        if not self._saved:
+            return named
+        if named:
+            self._note(f"the run resumes from its own checkpoint: to begin at {named} again, use another run.dir")
+        return self._path
+
+    def read_checkpoint(self, original: Original, path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Give Lightning the record as if it had read a file."""
+        if not self._saved or path != self._path:
+            original(path, *args, **kwargs)
+            return
+        present: dict[str, Any] = {}
+        with suppress(Exception):  # the script's hooks may need what only training makes
+            present = self._dump()
+        weights = copy(self._saved["weights"])
+        weights.update(self._saved["buffers"])
+        checkpoint = {**self._saved["checkpoint"], "state_dict": weights, "optimizer_states": self._saved["optimizers"]}
+        checkpoint = unpack(checkpoint, present)
+        for callback in self._trainer.checkpoint_callbacks:
+            # Each launch may get a new folder, such as version_1, and the callback would forget its best score.
+            if "dirpath" in (state := checkpoint.get("callbacks", {}).get(callback.state_key, {})):
+                state["dirpath"] = callback.dirpath
+        connector = self._trainer._checkpoint_connector
+        connector._ckpt_path = path
+        connector._loaded_checkpoint = checkpoint
+
+    def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        """Keep from Lightning what `_load` loads. Hooks for fine-tuning may have reset the optimizers in it."""
+        if self._saved and trainer.ckpt_path == self._path:
+            checkpoint.update(loops=None, optimizer_states=[], lr_schedulers=[])
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        self._position = FitPosition(self._library, trainer, self._note)
+
+    def make_loaders(self, original: Original) -> None:
+        """Let `train_dataloader()` see the epoch and the random numbers that it saw before the checkpoint."""
+        loop = self._trainer.fit_loop
+        if loop._combined_loader is not None and not loop._should_reload_train_dl:
+            original()
+            return
+        progress = loop.epoch_progress.state_dict()
+        if not self._saved:
+            self._loader_origin = {"progress": progress, "generators": generator_states()}
+        elif self._loader_origin:
+            loop.epoch_progress.load_state_dict(self._loader_origin["progress"])
+            if self._saved["facts"]["ranks"] == self._run.world.size:
+                set_generator_states(self._loader_origin["generators"])
+        self.is_skipping_data = bool(self._saved)
+        original()
+        self.is_skipping_data = False
+        loop.epoch_progress.load_state_dict(progress)
+
+    def run_epochs(self, original: Original) -> None:
+        """Train, unless an earlier launch has finished this fit."""
+        trainer = self._trainer
+        if saved := self._saved:
+            trainer.fit_loop.setup_data()
+            load_progress(trainer.fit_loop, saved["facts"]["progress"])
+            if saved["facts"]["is_finished"] and not self._is_extended(saved):
+                lost = "" if saved["optimizers"] else ", but not its optimizers"
+                self._note(f"fit {self._number} is finished, and is not repeated: its last state is loaded{lost}")
+                self._load(saved)
+                return
+        original()
+        self._record(is_finished=True)
+        self._run.save_now()
+
+    def _is_extended(self, saved: Mapping[str, Any]) -> bool:
+        if self._trainer.fit_loop.done or saved["position"]["module"]["flags"]["should_stop"]:
+            return False
+        if self._number < max(self._records.by_number):
+            self._note(f"the higher limit of fit {self._number} has no effect, because a later fit has begun")
+            return False
+        self._note(f"fit {self._number} has got a higher limit, and goes on with a new epoch")
+        return True
+
+    def start_training(self, original: Original) -> None:
+        """Load a finished fit that gets more epochs."""
+        original()
+        if self._saved and not self.is_resuming_epoch:
+            self._load(self._saved)
+        self._begin_reports()
+
+    def start_epoch(self, original: Original, fetcher: Any) -> None:
+        """Go to the saved batch, and do what follows it."""
+        trainer = self._trainer
+        for replay in replays_of(trainer.fit_loop._combined_loader, self._note):
+            replay.reads_ahead = fetcher.length is None and hasattr(fetcher, "prefetch_batches")
+        self.is_skipping_data = bool(self._saved)
+        original(fetcher)
+        self.is_skipping_data = False
+        if saved := self._saved:
+            self._load(saved)
+            progress = self._epoch_loop.batch_progress
+            if not saved["facts"]["is_epoch_over"]:
+                iter(fetcher)
+                fetcher.fetched += progress.current.ready
+            if progress.current.ready:
+                trainer._logger_connector.on_batch_start(None)
+                self._epoch_loop.on_advance_end(fetcher)
+        self._run.timer.restart()
+
+    def _load(self, saved: Mapping[str, Any]) -> None:
+        trainer = self._trainer
+        facts = saved["facts"]
+        trainer._checkpoint_connector.restore(self._path)
+        self._saved = None
+        if not facts["is_finished"]:
+            del self._records.by_number[self._number]
+        self._load_optimizers(saved)
+        load_progress(trainer.fit_loop, facts["progress"])
+        self._position.load_module(saved["position"])
+        is_same = (facts["ranks"], facts["batches"]) == (self._run.world.size, trainer.num_training_batches)
+        if all(self._run.world.comm.gather_objects(is_same)):
+            for name, weights in trainer.lightning_module.named_parameters():
+                if name in saved["gradients"]:
+                    weights.grad = saved["gradients"][name].to(weights.device)
+            self._position.load_data(saved["position"], in_pass=not facts["is_epoch_over"])
+        elif not facts["is_finished"]:
+            self._move_in_other_epoch(facts)
+
+    def _load_optimizers(self, saved: Mapping[str, Any]) -> None:
+        trainer = self._trainer
+        for optimizer, state in zip(trainer.optimizers, saved["optimizers"], strict=False):
+            if hasattr(optimizer, "consolidate_state_dict"):  # ZeroRedundancyOptimizer: rank 0 has all
+                optimizer.load_state_dict(trainer.strategy.broadcast(unpack(state)))
+            else:
+                optimizer.load_state_dict(unpack(state, optimizer.state_dict()))
+        for config, state in zip(trainer.lr_scheduler_configs, saved["checkpoint"]["lr_schedulers"], strict=False):
+            config.scheduler.load_state_dict(unpack(state, config.scheduler.state_dict()))
+
+    def _move_in_other_epoch(self, facts: Mapping[str, Any]) -> None:
+        """The saved position means nothing in data that is divided in another way."""
+        trainer = self._trainer
+        progress = self._epoch_loop.batch_progress
+        change = (
+            f"an epoch had {facts['batches']} batches on {facts['ranks']} ranks, and now has "
+            f"{trainer.num_training_batches} on {self._run.world.size}"
+        )
+        if facts["is_epoch_over"]:
+            self._note(f"{change}: training goes on after epoch {trainer.current_epoch}")
+            if trainer.num_training_batches < inf:
+                progress.current.ready = trainer.num_training_batches
+        else:
+            self._note(f"{change}: epoch {trainer.current_epoch} begins again, after {progress.current.ready} batches")
+            progress.reset_on_run()
+
+    # Steps and saves
+
+    def _begin_reports(self) -> None:
+        trainer = self._trainer
+        module = trainer.lightning_module
+        optimizers = {f"optimizer{number or ''}": optimizer for number, optimizer in enumerate(trainer.optimizers)}
+        self._run.trained = {"model": module, **optimizers}
+        epochs = max(trainer.max_epochs or 0, 0)
+        limits = [trainer.max_steps] if trainer.max_steps > 0 else []
+        if epochs and trainer.num_training_batches < inf:
+            limits.append(epochs * ceil(trainer.num_training_batches / trainer.accumulate_grad_batches))
+        local_batch = getattr(trainer.train_dataloader, "batch_size", 0) or 0
+        self._run.begin_training(
+            model=type(module).__name__,
+            num_weights=sum(array.numel() for array in module.parameters() if not torch.nn.parameter.is_lazy(array)),
+            batch_size=local_batch * trainer.accumulate_grad_batches * trainer.world_size,
+            epochs=epochs,
+            total_steps=min(limits, default=0) if self._number == 1 else 0,
+        )
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
+        num_samples = _count_samples(batch) or getattr(trainer.train_dataloader, "batch_size", 0) or 0
+        self._num_samples += num_samples
+        if self._run.observer:
+            self._run.observer.on_batch(batch, num_samples)
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
+        self._has_new_batch = True
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
+        if isinstance(loss, torch.Tensor) and loss.numel() == 1:
+            self._losses.append(loss.detach())
+
+    def end_batch(self, original: Original, fetcher: Any) -> None:
+        """Count the step, and save or stop, before `original` validates."""
+        run = self._run
+        if self._has_new_batch:
+            self._has_new_batch = False
+            is_step = not self._epoch_loop._should_accumulate()
+            if is_step:
+                epoch = self._trainer.current_epoch
+                run.agree_on_step(self._step_values(), local_samples=self._num_samples, epoch=epoch)
+                self._losses.clear()
+                self._num_samples = 0
+            self._may_stop_validation = run.num_steps > 0 and self._is_long_validation_next(fetcher)
+            if self._may_stop_validation or (is_step and run.is_save_due):
+                self._save()
+        else:  # the batch of the checkpoint
+            self._may_stop_validation = run.step_end.is_saved and run.num_steps > 0
+        original(fetcher)
+        self._may_stop_validation = False
+
+    def _step_values(self) -> dict[str, float]:
+        trainer = self._trainer
+        values = {}
+        if self._losses:  # Lightning has divided each by the number of accumulated batches
+            values["loss"] = sum(map(float, self._losses)) / len(self._losses) * trainer.accumulate_grad_batches
+        if trainer.optimizers and (groups := trainer.optimizers[0].param_groups) and groups[0].get("lr") is not None:
+            values["learning_rate"] = float(groups[0]["lr"])
+        if trainer.is_global_zero and (self._run.num_steps + 1) % (trainer.log_every_n_steps or inf) == 0:
+            values = {**_numbers(trainer._logger_connector.metrics["log"]), **values}
+        return values
+
+    def _is_long_validation_next(self, fetcher: Any) -> bool:
+        """The first of a launch may be long. Ranks may disagree about one that is due by the clock."""
+        if self._trainer.val_check_batch is None or not self._epoch_loop._should_check_val_fx(fetcher):
+            return False
+        is_long = self._validation_seconds > max(_LONG_VALIDATION_SECONDS, self._save_seconds)
+        return any(self._run.world.comm.gather_objects(is_long))
+
+    def _save(self) -> None:
+        self._record(is_finished=False)
+        if self._may_stop_validation:
+            started = time.monotonic()
+            self._run.save_now()
+            self._save_seconds = time.monotonic() - started
+        self._run.save_or_stop()
+        del self._records.by_number[self._number]  # it is as large as the model and its optimizers
+
+    def _dump(self) -> dict[str, Any]:
+        with generators_kept():
+            checkpoint: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
+        return checkpoint
+
+    def _record(self, *, is_finished: bool) -> None:
+        """Put the present state into the records. Raises NonFiniteLossError on all ranks."""
+        trainer = self._trainer
+        module = trainer.lightning_module
+        for names in self._run.world.comm.gather_objects(nan_parameters(module)):
+            if names:
+                raise not_finite_error(self._run.num_steps, names)
+        checkpoint = pack(self._dump(), self._note_left_out)
+        weights = checkpoint.pop("state_dict")
+        gradients = {}
+        if not is_finished and (not module.automatic_optimization or self._epoch_loop._should_accumulate()):
+            gradients = {name: array.grad for name, array in module.named_parameters() if array.grad is not None}
+        progress = trainer.fit_loop.state_dict()
+        del progress["state_dict"]  # that of the loaders
+        self._records.by_number[self._number] = {
+            "facts": {
+                "label": self._label,
+                "is_finished": is_finished,
+                "is_epoch_over": is_finished or self._epoch_loop._num_ready_batches_reached(),
+                "ranks": self._run.world.size,
+                "batches": trainer.num_training_batches,
+                "progress": progress,
+            },
+            "buffers": {name: weights.pop(name) for name, _ in module.named_buffers() if name in weights},
+            "weights": weights,
+            "optimizers": checkpoint.pop("optimizer_states", []),
+            "gradients": {name: gradient for name, gradient in gradients.items() if not gradient.is_sparse},
+            "checkpoint": checkpoint,
+            "position": {**self._position.state_dict(), "loader_origin": self._loader_origin},
+        }
+
+    def _note_left_out(self, path: str) -> None:
+        if "hyper_parameters" not in path:
+            self._note(f"checkpoints use no pickle, and leave out {path}: after a resume it is as the script makes it")
+
+    # Validation
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        self._validation_began = time.monotonic()
+        self._metrics_before = dict(trainer._logger_connector._callback_metrics)
+        self._votes_left = 0
+        if self._may_stop_validation:
+            self._votes_left = min(self._run.world.comm.gather_objects(certain_validation_batches(trainer)))
+
+    def on_validation_batch_end(self, *_: object, **__: object) -> None:
+        """Stop on request, if the state before this validation is saved."""
+        if self._votes_left:
+            self._votes_left -= 1
+            self._run.vote()
+            if self._run.is_ending:
+                self._run.save_or_stop()
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        if trainer.sanity_checking:
+            return
+        self._validation_seconds = time.monotonic() - self._validation_began
+        metrics = trainer._logger_connector._callback_metrics
+        results = _numbers({name: value for name, value in metrics.items() if value is not self._metrics_before.get(name)})
+        for name in ("val_loss", "val/loss", "valid_loss", "validation_loss"):
+            if name in results and "loss" not in results:
+                results["loss"] = results.pop(name)
+        if results:
+            self._run.log(**results)
+        self._run.timer.restart()
+
+
+def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Return the scalars, but not those with the names of the run's own counters."""
+    scalars = {name: value for name, value in metrics.items() if torch.is_tensor(value) and value.numel() == 1}
+    return {name: float(value.detach()) for name, value in scalars.items() if name not in ("step", "epoch")}
+
+
+def _count_samples(batch: Any) -> int:
+    """Return the length of the first array in a batch, or 0."""
+    if hasattr(batch, "num_graphs"):
+        return int(batch.num_graphs)
+    if isinstance(batch, Mapping):
+        batch = [*batch.values()]
+    if isinstance(batch, list | tuple):
+        return next(filter(None, map(_count_samples, batch)), 0)
+    return len(batch) if getattr(batch, "ndim", 0) else 0
+
+
+def _label(trainer: Any, module: Any) -> str:
+    """Return a digest of what tells the fits of a script apart, such as its folds."""
+    folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
+    hparams = module.hparams if isinstance(getattr(module, "hparams", None), dict) else {}
+    numbers = {name: value for name, value in hparams.items() if isinstance(value, int | float | str)}
+    return sha256(repr([type(module).__name__, trainer.default_root_dir, folders, numbers]).encode()).hexdigest()
