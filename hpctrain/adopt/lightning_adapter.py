@@ -1,7 +1,7 @@
 """Connects Lightning's Trainer to the run, under either import name. All changes to Lightning's classes are here.
 
 Callbacks alone cannot resume exactly: none is called when a batch is complete, and Lightning's own restart leaves out
-validations and steps of schedulers. So methods of its loops are wrapped, on the classes, which keeps trainers picklable.
+validations and steps of schedulers. So methods of its loops are wrapped, on the classes, so trainers stay picklable.
 """
 
 from __future__ import annotations

@@ -25,7 +25,6 @@ from hpctrain.adopt.lightning_values import pack, unpack
 from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
 from hpctrain.arrays.global_generators import generators_kept
 from hpctrain.checkpoint.publish import not_finite_error
-from hpctrain.errors import SettingsError
 from hpctrain.run.not_finite import nan_parameters
 
 _LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
@@ -186,7 +185,7 @@ class LightningFit:
         load_progress(trainer.fit_loop, facts["progress"])
         self._position.load_module(saved["position"])
         is_same = (facts["ranks"], facts["batches"]) == (self._run.world.size, trainer.num_training_batches)
-        if all(self._run.world.comm.gather_objects(is_same)):
+        if all(self._run.world.comm.gather_objects(is_same and facts["batch_size"] == _batch_size(trainer))):
             for name, weights in trainer.lightning_module.named_parameters():
                 if name in saved["gradients"]:
                     weights.grad = saved["gradients"][name].to(weights.device)
@@ -209,8 +208,8 @@ class LightningFit:
         trainer = self._trainer
         progress = self._epoch_loop.batch_progress
         change = (
-            f"an epoch had {facts['batches']} batches on {facts['ranks']} ranks, and now has "
-            f"{trainer.num_training_batches} on {self._run.world.size}"
+            f"an epoch had {facts['batches']} batches of {facts['batch_size']} on {facts['ranks']} ranks, and now has "
+            f"{trainer.num_training_batches} of {_batch_size(trainer)} on {self._run.world.size}"
         )
         if facts["is_epoch_over"]:
             self._note(f"{change}: training goes on after epoch {trainer.current_epoch}")
@@ -231,17 +230,16 @@ class LightningFit:
         limits = [trainer.max_steps] if trainer.max_steps > 0 else []
         if epochs and trainer.num_training_batches < inf:
             limits.append(epochs * ceil(trainer.num_training_batches / trainer.accumulate_grad_batches))
-        local_batch = getattr(trainer.train_dataloader, "batch_size", 0) or 0
         self._run.begin_training(
             model=type(module).__name__,
             num_weights=sum(array.numel() for array in module.parameters() if not torch.nn.parameter.is_lazy(array)),
-            batch_size=local_batch * trainer.accumulate_grad_batches * trainer.world_size,
+            batch_size=_batch_size(trainer) * trainer.accumulate_grad_batches * trainer.world_size,
             epochs=epochs,
             total_steps=min(limits, default=0) if self._number == 1 else 0,
         )
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
-        num_samples = _count_samples(batch) or getattr(trainer.train_dataloader, "batch_size", 0) or 0
+        num_samples = _count_samples(batch) or _batch_size(trainer)
         self._num_samples += num_samples
         if self._run.observer:
             self._run.observer.on_batch(batch, num_samples)
@@ -324,6 +322,7 @@ class LightningFit:
                 "is_epoch_over": is_finished or self._epoch_loop._num_ready_batches_reached(),
                 "ranks": self._run.world.size,
                 "batches": trainer.num_training_batches,
+                "batch_size": _batch_size(trainer),
                 "progress": progress,
             },
             "buffers": {name: weights.pop(name) for name, _ in module.named_buffers() if name in weights},
@@ -360,7 +359,9 @@ class LightningFit:
             return
         self._validation_seconds = time.monotonic() - self._validation_began
         metrics = trainer._logger_connector._callback_metrics
-        results = _numbers({name: value for name, value in metrics.items() if value is not self._metrics_before.get(name)})
+        results = _numbers(
+            {name: value for name, value in metrics.items() if value is not self._metrics_before.get(name)}
+        )
         for name in ("val_loss", "val/loss", "valid_loss", "validation_loss"):
             if name in results and "loss" not in results:
                 results["loss"] = results.pop(name)
@@ -373,6 +374,10 @@ def _numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
     """Return the scalars, but not those with the names of the run's own counters."""
     scalars = {name: value for name, value in metrics.items() if torch.is_tensor(value) and value.numel() == 1}
     return {name: float(value.detach()) for name, value in scalars.items() if name not in ("step", "epoch")}
+
+
+def _batch_size(trainer: Any) -> int:
+    return int(getattr(trainer.train_dataloader, "batch_size", 0) or 0)
 
 
 def _count_samples(batch: Any) -> int:

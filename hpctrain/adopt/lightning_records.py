@@ -23,11 +23,14 @@ class _RecordPart:
         self._records = records
 
     def state_dict(self) -> dict[str, Any]:
-        return {"format": FORMAT, "fits": {number: record[self._name] for number, record in self._records.items()}}
+        fits = {number: record.get(self._name) for number, record in self._records.items()}
+        return {"format": FORMAT, "fits": fits}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["format"] != FORMAT:
-            raise SettingsError(f"it has format {state['format']}, and this hpctrain reads {FORMAT}: install a newer one")
+            raise SettingsError(
+                f"it has format {state['format']}, and this hpctrain reads {FORMAT}: install a newer one"
+            )
         for number, part in state["fits"].items():
             self._records.setdefault(number, {})[self._name] = part
 

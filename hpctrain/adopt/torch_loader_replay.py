@@ -1,7 +1,8 @@
 """`LoaderReplay`: resumes a pass over a script's own DataLoader, with the batches of an undisturbed run.
 
 A resumed pass begins with the generators and the sampler that it began with at first, and reads the used batches again.
-Only that brings workers, streams and their random augmentation to the same state.
+Only that brings workers, streams and their random augmentation to the same state. Where it makes no difference, or
+takes minutes, only the indices of the used batches are drawn again.
 """
 
 from __future__ import annotations
@@ -10,20 +11,23 @@ import multiprocessing
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from multiprocessing import resource_tracker
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from hpctrain.arrays.global_generators import generators_kept, global_generators
 from hpctrain.errors import SettingsError
 from hpctrain.run.loading.torch_sampler_state import GENERATORS, SamplerState, same
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+_MOST_SECONDS_TO_READ = 300.0  # or a job with long epochs would spend its time limit on used batches
+_LONG_VALUE = 10_000  # entries, such as the weights of a sampler: they are saved only if they change
 _DATA_PARTS = ("dataset", "datasets", "transform", "transforms", "collate_fn")
 
 
@@ -56,9 +60,18 @@ class LoaderReplay:
         self._has_workers = bool(getattr(loader, "num_workers", 0))
         self._keeps_workers = self._has_workers and getattr(loader, "persistent_workers", False)
         self._is_stateful = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-        sources = {name: getattr(loader, name, None) for name in ("sampler", "batch_sampler")}
+        sources: dict[str, Any] = {name: getattr(loader, name, None) for name in ("sampler", "batch_sampler")}
+        if type(sources["batch_sampler"]) is BatchSampler:
+            sources = {"sampler": loader.batch_sampler.sampler}
+        # Lightning hides the script's sampler in the data set of a DistributedSampler.
+        sources["wrapped"] = getattr(getattr(sources["sampler"], "dataset", None), "_sampler", None)
         sources["generators"] = [*_generators_in(loader)]
         self._sampler = SamplerState(sources, getattr(loader, "dataset", None))
+        self._sampler.set_baseline_of_long_values(_LONG_VALUE)
+        self._is_indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+        self._indices: _SkippableIndices | None = None
+        if self._is_indexed and type(loader).__iter__ is DataLoader.__iter__ and loader.batch_sampler is not None:
+            self._indices = _SkippableIndices(loader.batch_sampler)
         self._num_passes = 0
         self._num_batches = 0
         self._is_over = True
@@ -141,7 +154,7 @@ class LoaderReplay:
         earlier_passes = self._num_passes if self._is_over else self._num_passes - 1
         if self._keeps_workers and earlier_passes:
             self._go_to(self._marks["now"])  # or each launch would repeat the augmentation of the first epoch
-            sheltered_iter(self.loader)
+            self._skippable_iter()
             self._note(
                 "persistent workers start anew: the order of samples is kept, but random numbers that the workers "
                 "draw differ from an undisturbed run. With persistent_workers=False they are the same"
@@ -149,20 +162,49 @@ class LoaderReplay:
 
     def _read_again(self) -> Iterator[Any]:
         self._go_to(self._marks["iter"])
-        batches = sheltered_iter(self.loader)
+        batches = self._skippable_iter()
         if not self._num_batches:
             return self._counted(batches)
         self._go_to(self._marks["first"])
         batch = self._next_again(batches)
         after_first = generator_states()
         has_latest = "latest" in self._marks and self._num_batches > 1
-        for _ in range(self._num_batches - 1 - has_latest):
+        num_left = self._num_batches - 1 - has_latest
+        started = time.monotonic()
+        while num_left and not self._may_skip(time.monotonic() - started):
+            batch = self._next_again(batches)
+            num_left -= 1
+        if num_left and self._indices:
+            num_left -= self._indices.skip_to(self._num_batches - self.reads_ahead)
+        for _ in range(num_left):  # workers have been asked for these already
             batch = self._next_again(batches)
         self._check_draws(after_first, self._marks["latest" if has_latest else "now"]["generators"])
         if has_latest:
             self._go_to(self._marks["latest"])
             batch = self._next_again(batches)
         return chain([batch] if self.reads_ahead else [], self._counted(batches))
+
+    def _skippable_iter(self) -> Iterator[Any]:
+        if self._indices is None:
+            return sheltered_iter(self.loader)
+        vars(self.loader)["batch_sampler"] = self._indices  # a DataLoader refuses an assignment
+        try:
+            return sheltered_iter(self.loader)
+        finally:
+            vars(self.loader)["batch_sampler"] = self._indices.batch_sampler
+
+    def _may_skip(self, seconds_read: float) -> bool:
+        if self._indices is None:
+            return False
+        if not self._has_workers or (self._keeps_workers and self._num_passes > 1):
+            return True
+        if seconds_read < _MOST_SECONDS_TO_READ:
+            return False
+        self._note(
+            f"after {seconds_read:.0f} s of reading used batches, the others are skipped: the order of samples is "
+            "kept, but random numbers that workers draw in this epoch differ from an undisturbed run"
+        )
+        return True
 
     def _next_again(self, batches: Iterator[Any]) -> Any:
         try:
@@ -175,8 +217,7 @@ class LoaderReplay:
 
     def _check_draws(self, before: Mapping[str, Any], expected: Mapping[str, Any]) -> None:
         """Draws that alternated with those of the model cannot be repeated. Those for a used sample do not matter."""
-        is_indexed = isinstance(self.loader, DataLoader) and not isinstance(self.loader.dataset, IterableDataset)
-        if is_indexed and not self._has_workers:
+        if self._is_indexed and not self._has_workers and self._indices is None:
             return
         for name, state in generator_states().items():
             if not same(state, before.get(name)) and not same(state, expected.get(name)):
@@ -184,6 +225,28 @@ class LoaderReplay:
                     f"a sampler or stream shares the global generator of {name} with the training, so the rest of this "
                     "epoch may have other samples than an undisturbed run: give it a generator of its own"
                 )
+
+
+class _SkippableIndices:
+    """Stands in for a batch sampler."""
+
+    def __init__(self, batch_sampler: Any) -> None:
+        self.batch_sampler = batch_sampler
+        self._batches: Iterator[Any] = iter(())
+        self._num_given = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        self._batches = iter(self.batch_sampler)
+        self._num_given = 0
+        return self
+
+    def __next__(self) -> Any:
+        self._num_given += 1
+        return next(self._batches)
+
+    def skip_to(self, position: int) -> int:
+        """Return the number of skipped batches."""
+        return sum(1 for _ in islice(self._batches, max(position - self._num_given, 0)))
 
 
 def _generators_in(part: Any, depth: int = 6) -> Iterator[Any]:

@@ -7,6 +7,7 @@ from collections import UserList, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import copy, deepcopy
+from operator import length_hint
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,10 @@ class SamplerState:
     def set_baseline(self) -> None:
         """Leave values out of snapshots while they are as now, because a resumed script makes them again."""
         self._baseline = self._values()
+
+    def set_baseline_of_long_values(self, length: int) -> None:
+        """The same only for containers and arrays with more entries than this."""
+        self._baseline = {path: entry for path, entry in self._values().items() if length_hint(entry[0]) > length}
 
     def is_data(self, value: Any) -> bool:
         """Return whether a sampler only refers to this value, which is then neither copied nor saved."""

@@ -94,3 +94,27 @@ def test_a_stream_that_shares_a_generator_is_noted_and_a_shorter_one_refused():
     assert "global generator of python" in notes[0]
     with pytest.raises(SettingsError, match="at batch 3"):
         LoaderReplay(DataLoader(ShuffledStream(), 4), notes.append).resume(state)
+
+
+class GuardedSamples(Dataset):
+    forbidden = ()
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        assert index not in self.forbidden
+        return index
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("reads_ahead", [False, True])
+def test_used_batches_are_not_read_without_workers_or_for_long(monkeypatch, workers, reads_ahead):
+    monkeypatch.setattr("hpctrain.adopt.torch_loader_replay._MOST_SECONDS_TO_READ", 0)
+    notes = []
+    replay = LoaderReplay(DataLoader(GuardedSamples(), num_workers=workers), notes.append, reads_ahead=reads_ahead)
+    assert 9 in replay  # which reads up to there
+    replay.loader.dataset.forbidden = range(3, 9)
+    replay.resume(replay.state_dict())
+    assert [*map(int, replay)] == [*range(10 - reads_ahead, 12)]
+    assert len(notes) == workers

@@ -1,0 +1,161 @@
+"""Unchanged Lightning scripts are stopped and resumed, and end as they do without hpctrain."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from importlib.util import find_spec
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("lightning"), reason="needs Lightning")]
+
+PROGRAMS = Path(__file__).parents[2] / "support" / "programs"
+SCRIPT = str(PROGRAMS / "lightning_script.py")
+BATCH = "trains a batch"
+
+
+@pytest.fixture(scope="module")
+def forked(tmp_path_factory):
+    requests = tmp_path_factory.mktemp("requests")
+    (requests / "scontrol").write_text("#!/bin/sh\ntouch requeued\n")
+    (requests / "scontrol").chmod(0o755)
+    environment = {**os.environ, "PATH": f"{requests}:{os.environ['PATH']}"}
+    server = subprocess.Popen([sys.executable, PROGRAMS / "forked_lightning.py", requests], env=environment)
+    numbers = count()
+
+    def forked(*request):
+        file = requests / str(next(numbers))
+        file.write_text(json.dumps(request))
+        file.rename(file.with_suffix(".request"))
+        while not file.with_suffix(".answer").exists():
+            assert server.poll() is None
+            time.sleep(0.02)
+        return json.loads(file.with_suffix(".answer").read_text())
+
+    yield forked
+    server.kill()
+    server.wait()
+
+
+@pytest.fixture
+def adopted(forked, tmp_path):
+    def adopted(features="", code=0, settings="", ranks=2, **variables):
+        variables["HPCTRAIN_SETTINGS"] = f"run.dir=run run.resume=auto run.curves=false {settings}"
+        exit_code, output = forked(str(tmp_path), ranks, True, variables, [SCRIPT, *features.split()])
+        assert exit_code == code, output
+        return output
+
+    return adopted
+
+
+@pytest.fixture
+def undisturbed(forked, tmp_path):
+    def undisturbed(features="", ranks=2, **variables):
+        (tmp_path / "plain").mkdir(exist_ok=True)
+        exit_code, output = forked(str(tmp_path / "plain"), ranks, False, variables, [SCRIPT, *features.split()])
+        assert exit_code == 0, output
+        return results(tmp_path / "plain")
+
+    return undisturbed
+
+
+def results(folder):
+    lines = [line for file in sorted(folder.glob("result-*")) for line in file.read_text().splitlines()]
+    assert lines
+    return lines
+
+
+def summary(folder):
+    return json.loads((folder / "run" / "summary.json").read_text())
+
+
+@pytest.mark.parametrize(
+    ("features", "steps"),
+    [
+        ("workers old_name one_cycle", 8),
+        ("accumulate bf16 bar longer", 6),
+        ("manual loaders", 8),
+        ("stream", 8),
+        ("sampler", 4),
+        ("max_steps persistent pickles", 6),
+        ("early reload", 12),
+    ],
+)
+def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, steps):
+    expected = undisturbed(features)
+    for step in range(1, steps + 1):
+        adopted(features, 75, FAULT=f"{'SIGTERM' if step % 2 else 'SIGUSR1'} train 1")
+        assert summary(tmp_path)["steps"] == step
+    assert BATCH not in adopted(features)
+    assert results(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("features", "stop", "rest"), [("folds", 10, 6), ("folds skips", 10, 6), ("phases", 10, 2), ("tuner", 5, 3)]
+)
+def test_no_fit_is_repeated(adopted, undisturbed, tmp_path, features, stop, rest):
+    expected = undisturbed(features)
+    adopted(features, 75, FAULT=f"SIGTERM train {stop}")
+    for batches in (rest, 0):
+        assert adopted(features).count(BATCH) == batches
+        assert results(tmp_path) == expected
+
+
+def test_a_completed_run_gets_more_epochs(adopted, undisturbed, tmp_path):
+    adopted("workers")
+    assert {"train_loss", "test_loss"} <= summary(tmp_path)["final"].keys()
+    assert adopted("workers longer").count(BATCH) == 4
+    assert results(tmp_path) == undisturbed("workers longer")
+
+
+@pytest.mark.parametrize(
+    ("features", "name", "code", "rest"), [("workers", "TERM", 75, 4), ("accumulate", "KILL", 1, 5)]
+)
+def test_a_validation_loses_no_batch(adopted, undisturbed, tmp_path, features, name, code, rest):
+    adopted(features, code, FAULT=f"SIG{name} validation 1")
+    assert adopted(features).count(BATCH) == rest
+    assert results(tmp_path) == undisturbed(features)
+
+
+def test_lightning_does_not_requeue(adopted, undisturbed, tmp_path):
+    for name in ("SIGUSR1", "SIGHUP", "SIGTERM"):
+        adopted("slurm", 75, FAULT=f"{name} train 2")
+    adopted("slurm")
+    assert not (tmp_path / "requeued").exists()
+    assert results(tmp_path) == undisturbed()
+
+
+def test_a_named_checkpoint_wins_at_the_first_launch_only(adopted, undisturbed, tmp_path):
+    undisturbed()
+    named = str(shutil.copy(next(tmp_path.rglob("epoch=0*.ckpt")), tmp_path / "named.ckpt"))
+    adopted("longer", 75, FAULT="SIGTERM train 2", CKPT_PATH=named)
+    output = adopted("longer", CKPT_PATH=named)
+    assert output.count(BATCH) == 6
+    assert "resumes from its own checkpoint" in output
+    assert results(tmp_path) == undisturbed("longer", CKPT_PATH=named)
+
+
+@pytest.mark.parametrize(("stop", "note"), [(6, "epoch 1 begins again"), (4, "goes on after epoch 0")])
+def test_another_number_of_ranks_is_said(adopted, stop, note):
+    adopted(code=75, FAULT=f"SIGTERM train {stop}")
+    output = adopted(ranks=1)
+    assert note in output
+    assert output.count(BATCH) == 8
+
+
+def test_nan_weights_are_not_saved(adopted, undisturbed, tmp_path):
+    assert "not finite" in adopted("", 1, "checkpoint.every_steps=1 checkpoint.keep=1", FAULT="nan train 3")
+    assert adopted().count(BATCH) == 6
+    assert results(tmp_path) == undisturbed()
+
+
+def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
+    assert "FSDPStrategy shards the state" in adopted("sharded")
+    assert summary(tmp_path)["trainer"] == "torch"
+    shutil.rmtree(tmp_path / "run")
+    assert "not encrypted or backed up" in adopted(settings=f"checkpoint.backup={tmp_path}/backup")
