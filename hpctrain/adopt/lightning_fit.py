@@ -135,6 +135,7 @@ class LightningFit:
                 self._note(f"fit {self._number} is finished, and is not repeated: its last state is loaded{lost}")
                 self._load(saved)
                 return
+        del saved  # its memory is not held during training
         original()
         self._record(is_finished=True)
         self._run.save_now()

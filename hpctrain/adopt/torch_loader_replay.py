@@ -68,6 +68,7 @@ class LoaderReplay:
         sources["generators"] = [*_generators_in(loader)]
         self._sampler = SamplerState(sources, getattr(loader, "dataset", None))
         self._sampler.set_baseline_of_long_values(_LONG_VALUE)
+        self._data_generators = [*SamplerState(tuple(sources["generators"]), None).generators().values()]
         self._is_indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
         self._indices: _SkippableIndices | None = None
         if self._is_indexed and type(loader).__iter__ is DataLoader.__iter__ and loader.batch_sampler is not None:
@@ -100,7 +101,8 @@ class LoaderReplay:
             if not self._num_batches:  # without workers, a sampler shuffles only now
                 self._marks["first"] = self._mark()
             elif self.reads_ahead and not self._has_workers:
-                self._marks["latest"] = {"generators": generator_states()}
+                of_data = [generator.get() for generator in self._data_generators]
+                self._marks["latest"] = {"generators": generator_states(), "of_data": of_data}
             if self.reads_ahead and self._is_stateful:
                 self._marks["loader"] = deepcopy(self.loader.state_dict())
             try:
@@ -116,6 +118,8 @@ class LoaderReplay:
 
     def _go_to(self, mark: Mapping[str, Any]) -> None:
         set_generator_states(mark["generators"])
+        for generator, state in zip(self._data_generators, mark.get("of_data", ()), strict=False):
+            generator.set(state)
         if "sampler" in mark:
             self._sampler.load(mark["sampler"])
 

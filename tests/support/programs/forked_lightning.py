@@ -1,5 +1,6 @@
 """Starts the launches that arrive as files, with ranks forked from this process, which has Lightning loaded."""
 
+import gc
 import json
 import multiprocessing
 import os
@@ -32,6 +33,7 @@ def launch(log, folder, ranks, is_adopted, variables, words):
 
 modules = ["torch", "torch._dynamo", "lightning.pytorch", "pytorch_lightning", "omegaconf", "hpctrain.adopt.adoption"]
 assert preload_for_fork(modules, 2, threads=1)
+gc.freeze()  # or each collection in a rank would copy all memory
 parent = os.getppid()
 for number in count():
     request = Path(sys.argv[1], f"{number}.request")

@@ -75,22 +75,22 @@ def summary(folder):
 
 
 @pytest.mark.parametrize(
-    ("features", "steps"),
+    ("features", "batches"),
     [
-        ("workers old_name one_cycle", 8),
-        ("accumulate bf16 bar longer", 6),
-        ("manual loaders", 8),
-        ("stream", 8),
-        ("sampler", 4),
-        ("max_steps persistent pickles", 6),
-        ("early reload", 12),
+        ("workers old_name one_cycle", [1] * 8),
+        ("accumulate bf16 bar", [2, 1, 1] * 2),
+        ("manual loaders", [1] * 8),
+        ("stream", [1] * 8),
+        ("sampler", [1] * 4),
+        ("max_steps persistent pickles", [1] * 6),
+        ("early reload", [1] * 12),
     ],
 )
-def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, steps):
+def test_a_stop_at_every_step(adopted, undisturbed, tmp_path, features, batches):
     expected = undisturbed(features)
-    for step in range(1, steps + 1):
-        adopted(features, 75, FAULT=f"{'SIGTERM' if step % 2 else 'SIGUSR1'} train 1")
-        assert summary(tmp_path)["steps"] == step
+    for number, num_batches in enumerate(batches):
+        output = adopted(features, 75, FAULT=f"{'SIGTERM' if number % 2 else 'SIGUSR1'} train 1")
+        assert output.count(BATCH) == num_batches
     assert BATCH not in adopted(features)
     assert results(tmp_path) == expected
 
