@@ -166,11 +166,7 @@ class LightningFit:
         self.is_skipping_data = False
         if saved := self._saved:
             self._load(saved)
-            progress = self._epoch_loop.batch_progress
-            if not saved["facts"]["is_epoch_over"]:
-                iter(fetcher)
-                fetcher.fetched += progress.current.ready
-            if progress.current.ready:
+            if self._epoch_loop.batch_progress.current.ready:
                 trainer._logger_connector.on_batch_start(None)
                 self._epoch_loop.on_advance_end(fetcher)
         self._run.timer.restart()
@@ -219,6 +215,7 @@ class LightningFit:
         else:
             self._note(f"{change}: epoch {trainer.current_epoch} begins again, after {progress.current.ready} batches")
             progress.reset_on_run()
+            iter(trainer.fit_loop._data_fetcher)
 
     # Steps and saves
 

@@ -85,6 +85,7 @@ class FitPosition:
             "module": pack(state, lambda path: self._note(f"{path} is not saved")),
             "training": [replay.state_dict() for replay in self._replays(trainer.fit_loop)],
             "validation": [replay.state_dict() for replay in self._replays(self._epoch_loop.val_loop)],
+            "cycled": [*getattr(getattr(trainer.fit_loop._combined_loader, "_iterator", None), "_consumed", ())],
             "generators": generator_states(),
         }
 
@@ -120,6 +121,10 @@ class FitPosition:
             replay.resume(state, in_pass=False)
         for replay, state in zip(self._replays(trainer.fit_loop), position["training"], strict=False):
             replay.resume(state, in_pass=in_pass)
+        if in_pass:
+            fetcher = iter(trainer.fit_loop._data_fetcher)
+            fetcher.fetched += self._epoch_loop.batch_progress.current.ready
+            fetcher.combined_loader._iterator._consumed = position["cycled"]  # the epoch ends when all streams have
         set_generator_states(position["generators"])
 
     def _replays(self, loop: Any) -> list[LoaderReplay]:

@@ -144,7 +144,7 @@ class LoaderReplay:
             if "loader" in self._marks:
                 self.loader.load_state_dict(self._marks["loader"])
                 self._note("a loader resumes by its own load_state_dict(), which decides whether that is exact")
-                if not self._is_over:
+                if not state["is_over"]:  # also if the pass was left, or the next one would continue it
                     rest = self._counted(sheltered_iter(self.loader))
             else:
                 self._start_persistent_workers()
