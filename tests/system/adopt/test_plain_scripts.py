@@ -82,7 +82,7 @@ def test_a_stall_is_reported_with_each_stack(supervise, tmp_path, fault, shown):
 @pytest.mark.parametrize(("handled", "launcher"), [("", "mpirun"), ("SIGTERM", "local"), ("SIGUSR1", "mpirun")])
 def test_a_stop_request_reaches_its_handlers_once_and_is_no_completion(supervise, tmp_path, handled, launcher):
     running = supervise(f"--steps 99 --fault wait --handles={handled}", f"--launcher {launcher}")
-    running.wait_until(lambda: "waits" in running.stdout, "the 7th step", SECONDS)
+    running.wait_until(lambda: "waits" in running.stdout(), "the 7th step", SECONDS)
     running.process.send_signal(signal.SIGUSR1)
     done = running.finish(SECONDS)
     assert (done.returncode, summary(tmp_path)["status"]) == (75, "preempted")
