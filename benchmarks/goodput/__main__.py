@@ -3,7 +3,8 @@
 A GPT of 10.9 M weights with Adam, on 2 ranks of one thread. `hpctrain` is the supervisor with all defaults, and
 `hpctrain_mpirun` the same with mpirun. `torchrun` is `torchrun --max-restarts` with DDP over Gloo, and `torch.save`
 without a sync at the interval of Young and Daly for its measured cost. All get SIGKILL at the same random moments, and
-are measured by the same lines that rank 0 writes after each step.
+are measured by the same lines that rank 0 writes after each step. The contenders `lightning_...` run one Lightning
+script, which saves by itself only under torchrun.
 
 Goodput is the time of the steps that count, divided by the time since the launch. Strict goodput gives each of these
 steps only the median time, so work in the background lowers it, and so does the noise of the machine. Detection lasts
@@ -39,6 +40,7 @@ LAUNCHERS = {
     "torchrun": f"torch.distributed.run --nproc-per-node {RANKS} --max-restarts 1000 --rdzv-backend c10d "
     "--rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1",
 }
+LAUNCHERS |= {f"lightning_{name}": LAUNCHERS[name] for name in ("hpctrain", "torchrun")}
 SETTINGS = {
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
@@ -71,7 +73,9 @@ def main() -> None:
 
 def measure(name: str, folder: Path, num_kills: int, period: float, seed: int) -> dict[str, Any]:
     """One run, with a kill in the middle half of each period; later if the ranks have made no step by then."""
-    program = ["-m", "benchmarks.goodput.rank", name, str(folder), str(period)]
+    module = "lightning_rank" if name.startswith("lightning") else "rank"
+    environment = {**os.environ, **SETTINGS, "HPCTRAIN_SETTINGS": f"run.dir={folder / 'run'}"}
+    program = ["-m", f"benchmarks.goodput.{module}", name, str(folder), str(period)]
     command, chance, kills = [sys.executable, "-m", *LAUNCHERS[name].split(), *program], random.Random(seed), []
 
     def wait_until(is_so: Callable[[], bool], look: float) -> None:
@@ -90,7 +94,7 @@ def measure(name: str, folder: Path, num_kills: int, period: float, seed: int) -
 
     with (folder / "output").open("wb") as output:
         launched = time.monotonic()
-        launcher = subprocess.Popen(command, cwd=ROOT, env={**os.environ, **SETTINGS}, stdout=output, stderr=output)
+        launcher = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=output, stderr=output)
     try:
         for number in range(num_kills):
             train_until(number + chance.uniform(0.25, 0.75))

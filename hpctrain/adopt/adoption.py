@@ -33,7 +33,10 @@ from hpctrain.launch.world import World
 from hpctrain.torch_support import patches
 
 # By the module of a library, the one whose `install(module, open_run)` adapts its trainer.
-_ADAPTERS: dict[str, str] = {}
+_ADAPTERS: dict[str, str] = {
+    "lightning.pytorch": "hpctrain.adopt.lightning_adapter",
+    "pytorch_lightning": "hpctrain.adopt.lightning_adapter",
+}
 
 
 class Adoption:
@@ -66,6 +69,8 @@ class Adoption:
 
     def _prepare(self) -> None:
         set_variables(torchrun_variables(self._world.group))
+        if imported_ahead := sys.modules.get("lightning_utilities.core.rank_zero"):  # by a standby launch, without RANK
+            imported_ahead.rank_zero_only.rank = self._world.group.rank
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)  # torchrun starts Python with -u
         after_import("torch", self._adapt_torch)

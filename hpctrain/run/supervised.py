@@ -23,6 +23,7 @@ _IMPORTED_AHEAD = re.compile(
     r"numpy|numpy\.ma|threadpoolctl|torch|torch\._dynamo"
     r"|hpctrain\.(train|run|parallel|compress|models|data|job|launch|resilience|comm\.local)\.(?!.*__main__).*"
 )
+_OF_UNCHANGED_SCRIPTS = ("hpctrain.adopt.adoption", "lightning.pytorch", "pytorch_lightning")
 
 
 class SupervisedRun(Reporter):
@@ -96,6 +97,8 @@ class SupervisedRun(Reporter):
         """Tell the supervisor what a restart needs."""
         self._run.ranks_per_replica = info.ranks_per_replica
         self._run.imports = [] if self._is_staged else [*filter(_IMPORTED_AHEAD.fullmatch, [*sys.modules])]
+        if self._run.is_adopted:
+            self._run.imports += [name for name in _OF_UNCHANGED_SCRIPTS if name in sys.modules]
         self._supervision.write_runs()
 
     def keep_step(self, record: StepRecord) -> None:

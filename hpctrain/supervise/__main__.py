@@ -145,7 +145,7 @@ def _command(option: str, text: str) -> list[str]:
 
 def _sets_variables(script: UserScript | None) -> bool:
     """Whether it may set variables before it imports torch: a standby launch would have imported it without them."""
-    pattern = rb"putenv|environ(\[[^]]*\] *=|\.setdefault|\.update)"
+    pattern = rb"dotenv|setup_root|putenv|environ(\[[^]]*\] *=|\.setdefault|\.update)"
     return bool(script and script.file and re.search(pattern, script.file.read_bytes()))
 
 

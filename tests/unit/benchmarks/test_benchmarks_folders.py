@@ -24,7 +24,7 @@ for name in sys.argv[1:]:
     try:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if error.name not in ("cupy", "horovod"):
+        if error.name not in ("cupy", "horovod", "lightning"):
             raise
     print(name)
 """

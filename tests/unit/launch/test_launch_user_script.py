@@ -62,7 +62,7 @@ def test_a_script_is_only_read_and_may_change_where_python_searches() -> None:
     script = UserScript("models", is_module=True)
     script.check(has_this_python=True)
     assert script.file == Path("models/__main__.py").absolute()
-    assert "names neither hpctrain.Run nor hpctrain.fit" in script.warning()
+    assert script.rank_words == ("-m", "hpctrain.adopt", "-m", "models")
     with pytest.raises(InputError, match=r"the module models\.rain is not found"):
         UserScript("models.rain", is_module=True).check(has_this_python=True)
 
@@ -83,3 +83,21 @@ def test_settings_are_those_that_the_script_takes(monkeypatch: pytest.MonkeyPatc
     assert loop.settings(["run.seed=2"]) == ("run.seed=1", "run.seed=2")
     with pytest.raises(InputError, match=r"both the job file a\.toml and the script"):
         loop.settings(["a.toml"])
+
+
+@pytest.mark.parametrize("line", ["import hpctrain", "from hpctrain import Run", "# for hpctrain"])
+def test_a_script_is_adopted_unless_one_of_its_modules_imports_the_package(line: str) -> None:
+    Path("models").mkdir()
+    Path("rain.py").write_text("def main():\n    from models import loop\n")
+    Path("models/loop.py").write_text("import rain\nfrom .saving import save\n")
+    Path("models/saving.py").write_text(line)
+    for script in (UserScript("rain.py"), UserScript("models.loop", is_module=True)):
+        assert script.is_adopted == line.startswith("#")
+        assert ("names neither hpctrain.Run nor hpctrain.fit" in script.warning()) != script.is_adopted
+
+
+def test_a_console_script_is_found_and_a_launcher_is_refused() -> None:
+    _, script = split_script(["--", "pytest", "rain.py"])
+    assert (script.name, script.arguments) == ("pytest", ("rain.py",))
+    with pytest.raises(InputError, match=r"omit torch\.distributed\.run and its options"):
+        UserScript("torch.distributed.run", is_module=True).check(has_this_python=True)

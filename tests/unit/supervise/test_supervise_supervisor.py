@@ -141,6 +141,13 @@ def test_after_the_loss_of_a_node(supervise, rank, words, code, starts):
     assert supervise(f"{rank}; says completed", *words) == (code, starts)
 
 
+@pytest.mark.parametrize(
+    ("words", "expected"), [((), (75, ["6 a,b,c"])), (("--min-ranks", "2"), (0, ["6 a,b,c", "4 a,c"]))]
+)
+def test_an_unchanged_script_shrinks_only_if_asked(supervise, words, expected):
+    assert supervise("""loses b '1,"is_adopted":true'; says completed""", *words, *SCRIPT) == expected
+
+
 def test_ranks_get_the_job_file_as_it_was_submitted(supervise, monkeypatch, tmp_path):
     monkeypatch.setenv("HPCTRAIN_JOB_TEXT", "optimizer.lr = 0.25")
     assert supervise("cp $HPCTRAIN_SUPERVISOR/orders.json .; says completed", "deleted.toml")[0] == 0

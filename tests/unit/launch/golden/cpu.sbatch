@@ -87,11 +87,13 @@ requeue_if_due() {
 requeues=$run_dir/.requeues-$job
 requeue() {
     [ -z "$decided" ] && decided=1 || return
-    local entry count=$((SLURM_RESTART_COUNT + 1))
+    local entry most=$1 count=$((SLURM_RESTART_COUNT + 1))
     entry="$2 $( (cd -- "$run_dir" && find -L . -maxdepth 6 -name 'step-*' -prune) 2>/dev/null | sort | cksum)"
+    # A script that saves by itself shows only at its next start whether it has got further.
+    [ -e "$run_dir/.resumed-from" ] && most=2 entry+=" $(cat -- "$run_dir"/{,run-*/}.resumed-from 2>/dev/null | cksum)"
     (umask 077 && echo "$entry" >>"$requeues") 2>/dev/null && count=$(grep -cxF -- "$entry" "$requeues")
-    if [ "$count" -gt "$1" ]; then
-        echo "train.sbatch: giving up: the job was requeued $1 times $2, and has saved no new checkpoint" >&2
+    if [ "$count" -gt "$most" ]; then
+        echo "train.sbatch: giving up: the job was requeued $most times $2, and has saved no new checkpoint" >&2
     else
         echo "train.sbatch: requeuing the job $2" >&2
         scontrol requeue "$job" && return

@@ -1,0 +1,29 @@
+"""What the ranks of an unchanged script find when they start."""
+
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+
+import pytest
+
+from hpctrain.adopt.import_hooks import after_import
+from hpctrain.adopt.rendezvous import gpus_of_node
+
+
+@pytest.mark.parametrize(("visible", "expected"), [(["3", "1"], "3,1"), (["0,1", "0,1"], None), (["0", "0"], None)])
+def test_the_local_rank_is_the_number_of_the_gpu_that_the_launcher_meant(visible, expected):
+    name = "CUDA_VISIBLE_DEVICES"
+    assert gpus_of_node([{name: gpus} for gpus in visible]).get(name) == expected
+
+
+def test_a_library_is_adapted_when_it_is_imported_and_not_when_it_is_searched(tmp_path, monkeypatch):
+    (tmp_path / "some_trainer.py").write_text("value = 3")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    seen = []
+    after_import("some_trainer", lambda module: seen.append(module.value))
+    assert find_spec("some_trainer")
+    assert seen == []
+    import_module("some_trainer")
+    del sys.modules["some_trainer"]
+    assert seen == [3]
