@@ -100,7 +100,7 @@ class _LightningAdapter:
         is_done = fit_loop.done.fget
         fit_loop.done = property(lambda loop: not self._is_resuming_epoch(loop.trainer) and is_done(loop))
         _wrap(type(trainer._signal_connector), "register_signal_handlers", _leave_signals_to_run)
-        self._replay_loaders(_records_of(run).note)
+        self._wrap_loaders(run)
 
     def _fit_of(self, trainer: Any) -> LightningFit | None:
         """Return None also in the trials of a LearningRateFinder or BatchSizeFinder, which remove all callbacks."""
@@ -118,7 +118,9 @@ class _LightningAdapter:
 
         _wrap(owner, name, wrapper)
 
-    def _replay_loaders(self, note: Callable[[str], None]) -> None:
+    def _wrap_loaders(self, run: AdoptedRun) -> None:
+        note = _records_of(run).note
+
         def iterate(original: Callable[..., Any], combined: Any) -> Any:
             loaders = combined.flattened
             combined.flattened = replays_of(combined, note)
@@ -130,8 +132,13 @@ class _LightningAdapter:
             finally:
                 combined.flattened = loaders  # the script sees its own
 
+        def fetch(original: Callable[..., Any], combined: Any) -> Any:
+            with run.timer.section("data"):
+                return original(combined)
+
         combined_loader = self._library.utilities.CombinedLoader
         _wrap(combined_loader, "__iter__", iterate)
+        _wrap(combined_loader, "__next__", fetch)
         combined_loader.__getstate__ = lambda combined: {**vars(combined), "_iterator": None}
 
 

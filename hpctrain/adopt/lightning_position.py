@@ -62,7 +62,7 @@ class FitPosition:
         self._note = note
         self._results = import_module(f"{library.__name__}.trainer.connectors.logger_connector.result")
         self._at_start = dict(vars(self._module))
-        self._filled_at_start = {name for name, value in self._at_start.items() if type(value) is list and value}
+        self._lengths = {name: len(value) for name, value in self._at_start.items() if type(value) is list and value}
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state."""
@@ -141,7 +141,7 @@ class FitPosition:
             is_number = type(value) in (bool, int, float) or (torch.is_tensor(value) and not value.ndim)
             if is_number and value is not self._at_start.get(name) and name != "training":
                 attributes[name] = value
-            elif type(value) is list and name not in self._filled_at_start and is_plain(value[-1:]):
+            elif type(value) is list and len(value) != self._lengths.get(name) and is_plain(value[-1:]):
                 attributes[name] = value[-_MOST_OUTPUTS:]
                 if len(value) > _MOST_OUTPUTS:
                     self._note(f"checkpoints hold only the last {_MOST_OUTPUTS} entries of the module's list {name}")
