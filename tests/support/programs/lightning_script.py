@@ -164,6 +164,8 @@ class Fault(pl.Callback):
         Fault.count += where == place
         if where != place or Fault.count != int(when):
             return
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+            return
         if what == "nan":
             module.head.weight.data.fill_(float("nan"))
             return
@@ -195,7 +197,8 @@ def make_trainer(fold, odd_state):
     if has("slurm"):
         os.environ.update(SLURM_JOB_ID="1", SLURM_NTASKS=str(RANKS), SLURM_NTASKS_PER_NODE=str(RANKS))
         os.environ.update(SLURM_PROCID=str(RANK), SLURM_LOCALID=str(RANK), SLURM_NODEID="0")
-        options.update(plugins=[pl.plugins.environments.SLURMEnvironment(requeue_signal=signal.SIGHUP)])
+        environments = importlib.import_module(f"{pl.__name__}.plugins.environments")
+        options.update(plugins=[environments.SLURMEnvironment(requeue_signal=signal.SIGHUP)])
     if has("sharded"):  # the real one needs GPUs
         options.update(strategy=type("FSDPStrategy", (pl.strategies.DDPStrategy,), {})())
     return pl.Trainer(

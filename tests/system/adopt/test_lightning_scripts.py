@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
+from ast import literal_eval
 from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
@@ -132,6 +133,7 @@ def test_lightning_does_not_requeue(adopted, undisturbed, tmp_path):
 
 def test_a_named_checkpoint_wins_at_the_first_launch_only(adopted, undisturbed, tmp_path):
     undisturbed()
+    shutil.copytree(tmp_path / "plain" / "fold0", tmp_path / "fold0")
     named = str(shutil.copy(next(tmp_path.rglob("epoch=0*.ckpt")), tmp_path / "named.ckpt"))
     adopted("longer", 75, FAULT="SIGTERM train 2", CKPT_PATH=named)
     output = adopted("longer", CKPT_PATH=named)
@@ -159,3 +161,23 @@ def test_what_cannot_be_honoured_is_said(adopted, tmp_path):
     assert summary(tmp_path)["trainer"] == "torch"
     shutil.rmtree(tmp_path / "run")
     assert "not encrypted or backed up" in adopted(settings=f"checkpoint.backup={tmp_path}/backup")
+
+
+def test_format_1_resumes(adopted, undisturbed, tmp_path):
+    shutil.copytree(Path(__file__).with_name("lightning_format_1"), tmp_path / "stored")
+    assert adopted(settings="run.resume=stored/step-00000002", ranks=1).count(BATCH) == 14
+    # Another processor may have rounded the stored steps differently.
+    (resumed,), (expected,) = (literal_eval(lines[-2]) for lines in (results(tmp_path), undisturbed(ranks=1)))
+    assert resumed == pytest.approx(expected, rel=1e-3)
+
+
+def test_a_supervised_restart_ends_as_under_torchrun(launch, tmp_path):
+    (tmp_path / "plain").mkdir()
+    line = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    assert launch(*line.split(), SCRIPT, "workers", cwd=tmp_path / "plain", timeout=400).returncode == 0
+    line = "hpctrain supervise --ranks 2 run.dir=run run.curves=false --"
+    done = launch("env", "FAULT=SIGKILL train 7", *line.split(), SCRIPT, "workers", cwd=tmp_path, timeout=400)
+    assert done.returncode == 0
+    assert summary(tmp_path)["restarts"] == 1
+    assert done.stdout.count(BATCH) <= 7 + 4
+    assert results(tmp_path) == results(tmp_path / "plain")
