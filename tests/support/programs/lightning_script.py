@@ -100,7 +100,7 @@ class Model(pl.LightningModule):
     def validation_step(self, batch, index):
         self.log("val_loss", self.loss(batch) + self.current_epoch, sync_dist=True)
 
-    def test_step(self, batch, index):
+    def score(self, batch, index):
         self.log("test_loss", self.loss(batch), sync_dist=True)
 
     def configure_optimizers(self):
@@ -136,6 +136,7 @@ class Model(pl.LightningModule):
         return self.loader(Subset(Samples(), range(12)))
 
     test_dataloader = val_dataloader
+    test_step = score
 
 
 class OddState(pl.Callback):
@@ -190,6 +191,10 @@ def make_trainer(fold, odd_state):
     if has("early"):
         callbacks.append(pl.callbacks.EarlyStopping("val_loss", patience=2))
         options.update(max_epochs=9)
+    if has("averaging"):
+        callbacks.append(pl.callbacks.WeightAveraging())
+    if has("swa"):
+        callbacks.append(pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2))
     if has("accumulate"):
         options.update(accumulate_grad_batches=2, val_check_interval=3)
     if has("max_steps"):

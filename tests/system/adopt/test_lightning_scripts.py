@@ -181,3 +181,12 @@ def test_a_supervised_restart_ends_as_under_torchrun(launch, tmp_path):
     assert summary(tmp_path)["restarts"] == 1
     assert done.stdout.count(BATCH) <= 7 + 4
     assert results(tmp_path) == results(tmp_path / "plain")
+
+
+@pytest.mark.parametrize(("features", "stops"), [("averaging", [6]), ("swa one_cycle longer", [6, 4, 4])])
+def test_callbacks_that_average_weights(adopted, undisturbed, tmp_path, features, stops):
+    expected = undisturbed(features)
+    for stop in stops:
+        adopted(features, 75, FAULT=f"SIGTERM train {stop}")
+    adopted(features)
+    assert results(tmp_path) == expected
