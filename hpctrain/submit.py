@@ -47,7 +47,7 @@ Check a job, show its batch script, and put it into Slurm's queue:
 
   python -m hpctrain.submit jobs/digits_cnn.toml --nodes 4 --ranks-per-node 8 --time 2:00:00 training.epochs=50
 
-A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own arguments; -- -m MODULE works too:
+A script for torchrun, or with hpctrain.Run or fit, comes last, after --, with its arguments; -- -m MODULE works too:
 
   python -m hpctrain.submit --nodes 4 checkpoint.keep=5 -- rain.py --lr 3e-4
 """

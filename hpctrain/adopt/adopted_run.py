@@ -88,6 +88,7 @@ class AdoptedRun(Run):
             total_steps=min(filter(None, (total_steps, self.settings.max_steps)), default=0),
             first_step=self.num_steps,
             notes=() if self.trainer else self._notes_on_own_files(),
+            start="" if self.trainer or self.loaded.start.is_first else "again, in the directory of an earlier start",
             checkpoints="" if self.trainer else "nothing: the script resumes only from its own files",
             **facts_of_world(self.session.world, None),
         )

@@ -84,7 +84,7 @@ class RunReports:
         if run.info:
             return
         self.usage.begin_training()
-        request = run.loaded.start.request
+        request, starter = run.loaded.start.request, self._transaction.starter
         notes = (*run.session.world.notes, *info.notes, *self.notes)
         info = run.info = replace(
             info,
@@ -92,7 +92,7 @@ class RunReports:
             notes=notes,
             checkpoints=info.checkpoints or run.saver.description(),
             how_to_continue=how_to_resume(request, run.dir) if request.is_script else "",
-            start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
+            start=info.start or (starter.description(info.total_steps) if starter else ""),
         )
         if run.world.rank == 0:
             tables = {name: table for name, table in self.record.items() if name not in ("format", "origin")}

@@ -193,7 +193,10 @@ def heavy_libraries_are_imported_late(codebase: Codebase) -> Iterator[str]:
         for found in module.imports:
             target = codebase.module_of(found.target)
             library = _top(found.target) if target is None else _library_of_file(target)
-            if library in HEAVY and not found.lazy and library != _library_of_file(module):
+            loaded = _library_of_file(module)
+            if library == "torch" and loaded in ("lightning", "transformers"):  # they have imported it
+                continue
+            if library in HEAVY and not found.lazy and library != loaded:
                 yield f"{module.name}:{found.line}: import {found.target} inside the function that needs it"
 
 

@@ -275,6 +275,14 @@ def test_only_new_checkpoints_allow_further_requeues(cluster: Cluster, state: st
     assert len(cluster.requeued) == times + 1
 
 
+@pytest.mark.parametrize(("origins", "times"), [("aaaa", 2), ("abcd", 4)])
+def test_a_script_that_saves_by_itself_is_requeued_while_it_gets_further(cluster, origins, times):
+    slurm_says(cluster, "JobState=RUNNING")
+    for origin in origins:
+        cluster.run(f"mkdir -p run; echo {origin} >run/.resumed-from; exit 75", "run.dir=run")
+    assert len(cluster.requeued) == times
+
+
 def test_a_script_that_opens_its_log_creates_the_folder(cluster: Cluster) -> None:
     cluster.render(SlurmResources(log="it's 100%j/slurm-%A_%a.log", opens_log=True))
     for start in "ab":
