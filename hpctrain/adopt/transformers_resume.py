@@ -1,0 +1,162 @@
+"""`ResumedTrainCall`: a call of `Trainer.train()` of which the run's checkpoint has the state.
+
+The Trainer resumes from a temporary folder that holds only a step number, which sends its loop to the right epoch and
+batch. All else comes from the run. A finished call gets a loop of no epochs, which leaves the Trainer as it was then.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_callback import TrainerState
+
+from hpctrain.adopt import transformers_state as states
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.transformers_call import Method, TrainCall
+from hpctrain.errors import SettingsError
+
+
+class ResumedTrainCall(TrainCall):
+    """All ranks."""
+
+    def __init__(self, run: AdoptedRun, trainer: Any, stored: states.StoredCalls, number: int) -> None:
+        super().__init__(run, trainer, stored, number)
+        self._common = stored.common[number]
+        self._of_rank = stored.of_rank[number]
+        self._best = (self._common["best"], self._of_rank["best"])
+        self._is_finished = False
+        self._has_arrived = False
+        self._until_arrival = self._undo.enter_context(ExitStack())
+
+    def train(self, train_from: Method, folder: Any) -> Any:
+        if folder:
+            self._run.note(f"the run resumes from its own checkpoint: resume_from_checkpoint={folder} is not used")
+        self._wrap(self._trainer, "_load_from_checkpoint", lambda *_, **__: None)
+        temporary = self._until_arrival.enter_context(TemporaryDirectory(prefix="hpctrain-"))
+        self._state_file = Path(temporary, TRAINER_STATE_NAME)
+        self._state_file.write_text("{}")
+        output = super().train(train_from, temporary)
+        if self._is_finished and isinstance(output, tuple):
+            return type(output)(*json.loads(self._common["output"]))
+        return output
+
+    def set_initial_training_values(self, original: Method, args: Any, _: Any, *more: Any) -> Any:
+        num_epochs, *values = super().set_initial_training_values(original, args, _, *more)
+        plan, before, step = self._plan, self._common["plan"], self._common["step"]
+        is_longer = plan["length"] != before["length"] and plan["max_steps"] > step >= before["max_steps"]
+        is_last = self._number == len(self._stored.common)
+        if "output" in self._common and not (is_longer and is_last):
+            self._is_finished = self._has_ended = True
+            self._run.note(f"call {self._number} of train() has ended after {step} steps, and is not repeated")
+        else:
+            self._check_plan(before)
+        position = self._end_position = self._common["position"]
+        state = TrainerState(train_batch_size=args.train_batch_size)
+        state.global_step = position["epoch"] * self._steps_per_epoch + position["steps"]
+        state.compute_steps(args, plan["max_steps"])
+        state.save_to_json(str(self._state_file))
+        self._is_in_pass = position["steps"] < self._steps_per_epoch
+        self._has_same_batches = all(plan[key] == before[key] for key in ("ranks", "accumulation"))
+        self._has_steps = not self._is_finished and step < plan["max_steps"]
+        if not self._has_steps:
+            num_epochs = 0
+        return num_epochs, *values
+
+    def _check_plan(self, before: states.State) -> None:
+        plan = self._plan
+        if plan["batch_size"] != before["batch_size"]:
+            raise SettingsError(
+                f"a step had {before['batch_size']} samples on {before['ranks']} ranks, and would now have "
+                f"{plan['batch_size']} on {plan['ranks']}, which shifts the data and the schedule: keep ranks x "
+                "per_device_train_batch_size x gradient_accumulation_steps, or start again in another run.dir"
+            )
+        if plan["epoch_steps"] != before["epoch_steps"]:
+            raise SettingsError(
+                f"an epoch had {before['epoch_steps']} steps, and would now have {plan['epoch_steps']}: restore the "
+                "data, or start again in another run.dir"
+            )
+
+    def _load_start(self) -> None:
+        """Callbacks must see the weights and the progress when training begins."""
+        trainer = self._trainer
+        if self._common["weights"]:
+            states.load_model(trainer.model, self._common["weights"], self._of_rank["buffers"])
+        states.load_progress(trainer, self._common["progress"])
+        states.load_unlogged_sums(trainer, self._of_rank["sums"])
+        # Without that folder the Trainer would fail. After a finished call it may hold the files of a later one.
+        self._best_folder = trainer.state.best_model_checkpoint
+        is_lost = self._run.session.world.ranks.once(lambda: not Path(self._best_folder or ".").is_dir())
+        if self._is_finished or is_lost:
+            trainer.state.best_model_checkpoint = None
+
+    def on_train_begin(self, original: Method, args: Any, state: Any, control: Any) -> Any:
+        control = super().on_train_begin(original, args, state, control)
+        self._until_arrival.callback(setattr, args, "eval_on_start", args.eval_on_start)
+        args.eval_on_start = False
+        if not (self._has_steps and self._is_in_pass):
+            self._arrive()
+        return control
+
+    def skip_first_batches(self, original: Method, loader: Any, num_batches: int) -> Any:
+        if self._has_same_batches:
+            num_batches = self._common["position"]["skipped"]
+        return super().skip_first_batches(original, loader, num_batches) if num_batches else loader
+
+    def _before_pass(self, loader: Any) -> None:
+        super()._before_pass(loader)
+        if not self._has_arrived:
+            self._arrive()
+        self._until_arrival.close()
+
+    def _arrive(self) -> None:
+        """Load all, which undoes what callbacks have repeated at the start of training and of the epoch."""
+        from hpctrain.adopt.torch_loader_replay import set_generator_states
+
+        trainer = self._trainer
+        self._has_arrived = True
+        self._load_start()
+        saved = self._common.pop("optimizers", {})
+        for name, part in states.optimizer_parts(trainer).items():
+            if name in saved:
+                part.load_state_dict(saved[name])
+        if self._has_steps:
+            self._common["weights"] = {}  # frees their memory
+            self._resume_loader()
+        # Only the first pass of persistent workers draws a seed from the generator that dropout uses too.
+        for name in self._common["persistent_loaders"]:
+            if trainer.eval_dataset is not None:
+                loader = trainer.get_eval_dataloader(None if name == "eval" else name)
+                getattr(loader, "base_dataloader", loader).__iter__()
+        set_generator_states(self._of_rank["generators"])
+        self._run.timer.restart()
+
+    def _resume_loader(self) -> None:
+        if self._trainer.args.ignore_data_skip and self._is_in_pass:
+            self._run.note("because of ignore_data_skip, the data of this epoch begin again")
+        elif self._has_same_batches:
+            self._loader.resume(self._of_rank["loader"], in_pass=self._is_in_pass)
+        else:
+            self._run.note(
+                "the ranks or the accumulation have changed: the Trainer's default sampler goes on with the unused "
+                "samples of this epoch, but another sampler may repeat some and leave out others"
+            )
+
+    def on_train_end(self, original: Method, *args: Any) -> Any:
+        trainer = self._trainer
+        self._until_arrival.close()
+        self._store_end()
+        if trainer.args.load_best_model_at_end and self._best[0] and not trainer.state.best_model_checkpoint:
+            states.load_model(trainer.model, *self._best)
+        if self._is_finished:
+            trainer.state.best_model_checkpoint = self._best_folder
+            if not self._common["weights"]:
+                self._run.note(
+                    f"the weights of call {self._number} of train() were too large to keep beside later ones: "
+                    "what the script evaluates or saves before its next call has untrained weights"
+                )
+        return original(*args)

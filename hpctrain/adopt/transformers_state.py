@@ -1,0 +1,148 @@
+"""What a run stores of transformers' Trainer, and how a Trainer gets it back."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from transformers.trainer_callback import ExportableState, TrainerState
+
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.base.formatting import listed
+from hpctrain.errors import SettingsError
+
+FORMAT = 1
+State = dict[str, Any]
+
+_MOST_BYTES_OF_BASE = 2**28  # of the frozen weights of a peft model
+_MOST_BYTES_OF_EARLIER_CALLS = 2**32
+_PROGRESS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history")
+_OF_BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
+
+
+class StoredCalls:
+    """The state of each call of `train()`, by its number. All ranks.
+
+    Attributes:
+        common: what is the same on all ranks, and so is written once.
+        of_rank: generators, buffers and the position of the loader.
+    """
+
+    def __init__(self, run: AdoptedRun) -> None:
+        """Loads those of a resumed run. Raises SettingsError for another format."""
+        common: State = {"format": FORMAT, "calls": {}}
+        self.of_rank: dict[int, State] = {}
+        run.track(transformers=common, transformers_of_rank=self.of_rank)
+        if common["format"] != FORMAT:
+            raise SettingsError(
+                f"the Trainer's state in the checkpoint has format {common['format']!r}, but this version of hpctrain "
+                f"reads format {FORMAT}: install a newer one"
+            )
+        self.common: dict[int, State] = common["calls"]
+
+    def drop_old_weights(self) -> None:
+        """Keep the results of the newest calls, so that a long series does not fill the memory."""
+        num_bytes = 0
+        for age, call in enumerate(reversed(self.common.values())):
+            num_bytes += sum(array.nbytes for key in ("weights", "best") for array in call.get(key, {}).values())
+            if age and num_bytes > _MOST_BYTES_OF_EARLIER_CALLS:
+                call.update(weights={}, best={})
+
+
+def large_base(model: Any) -> set[str]:
+    """Return the names of the frozen weights of a large peft model, which Trainer does not save either."""
+    frozen = {name: array.nbytes for name, array in model.named_parameters() if not array.requires_grad}
+    if hasattr(model, "peft_config") and sum(frozen.values()) > _MOST_BYTES_OF_BASE:
+        return {*frozen}
+    return set()
+
+
+def model_state(model: Any, base: set[str], *, copies: bool) -> tuple[State, State]:
+    """Return the weights, tied ones once, and the rest of `state_dict()`, which may differ by rank."""
+    weights = {name: array for name, array in model.named_parameters() if array.requires_grad or name not in base}
+    ids = {*map(id, model.parameters())}
+    buffers = {
+        name: value
+        for name, value in model.state_dict(keep_vars=True).items()
+        # Quantized weights have their scales below their own name.
+        if id(value) not in ids and name.rpartition(".weight.")[0] + ".weight" not in base
+    }
+    if copies:
+        for state in (weights, buffers):
+            state |= {
+                name: array.detach().to("cpu", copy=True) for name, array in state.items() if hasattr(array, "to")
+            }
+    return weights, buffers
+
+
+def load_model(model: Any, weights: State, buffers: State) -> None:
+    """Raises SettingsError if the weights are those of another model."""
+    present = dict(model.named_parameters())
+    changed = [name for name, array in weights.items() if name not in present or present[name].shape != array.shape]
+    changed += [name for name, array in present.items() if array.requires_grad and name not in weights]
+    if changed:
+        raise SettingsError(
+            f"{len(changed)} weights of the model, such as {listed(changed[:2])}, do not fit those of the checkpoint: "
+            "create the model as before, or start again in another run.dir"
+        )
+    for name, array in weights.items():
+        present[name].detach().copy_(array)
+    if buffers:
+        model.load_state_dict(buffers, strict=False)
+
+
+def optimizer_parts(trainer: Any) -> State:
+    """Return the objects with a `state_dict` that update the weights."""
+    parts = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler, "scaler": trainer.accelerator.scaler}
+    return {name: part for name, part in parts.items() if hasattr(part, "state_dict")}
+
+
+def as_json(value: Any) -> str:
+    """Logs are stored as text, since a NaN among them is no reason to distrust a checkpoint."""
+    return json.dumps(value, default=lambda item: item.tolist() if hasattr(item, "tolist") else str(item))
+
+
+def progress_of(trainer: Any) -> str:
+    """Return the counters and logs of the Trainer, and the states of its callbacks."""
+    state = {name: getattr(trainer.state, name) for name in (*_PROGRESS, *_OF_BEST)}
+    callbacks: dict[str, list[State]] = {}
+    for callback in _stateful_callbacks(trainer):
+        callbacks.setdefault(type(callback).__name__, []).append(callback.state())
+    return as_json({"state": state, "callbacks": callbacks})
+
+
+def load_progress(trainer: Any, text: str) -> None:
+    """Load what `progress_of` has returned."""
+    progress = json.loads(text)
+    vars(trainer.state).update(progress["state"])
+    callbacks = _stateful_callbacks(trainer)
+    for callback in callbacks:
+        if states := progress["callbacks"].get(type(callback).__name__):
+            saved = states.pop(0)
+            if trainer.args.restore_callback_states_from_checkpoint:
+                vars(callback).update(vars(type(callback)(**saved.get("args", {}))))
+            vars(callback).update(saved.get("attributes", {}))
+    trainer.state.stateful_callbacks = TrainerState(stateful_callbacks=[*callbacks, trainer.control]).stateful_callbacks
+
+
+def _stateful_callbacks(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.callback_handler.callbacks if isinstance(callback, ExportableState)]
+
+
+def unlogged_sums(trainer: Any) -> State:
+    """Return what this rank has added up since the Trainer's last log. Version 4 keeps the loss out of reach."""
+    sums = {"flos": trainer.current_flos, "loss": "0", "since": trainer.state.global_step}
+    if hasattr(trainer, "_tr_loss"):
+        sums.update(loss=repr(trainer._tr_loss.item()), since=trainer._globalstep_last_logged)
+    return sums
+
+
+def load_unlogged_sums(trainer: Any, sums: State) -> None:
+    """Load what `unlogged_sums` has returned. The Trainer's final figures are those of this start, as is its custom."""
+    trainer.current_flos = sums["flos"]
+    trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
+    trainer._initial_global_step = trainer._globalstep_last_logged = trainer.state.global_step
+    if hasattr(trainer, "_tr_loss"):
+        trainer._tr_loss.fill_(float(sums["loss"]))
+        trainer._total_loss_scalar = -float(sums["loss"])
+        trainer._globalstep_last_logged = sums["since"]

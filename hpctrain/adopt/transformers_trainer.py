@@ -1,0 +1,132 @@
+"""The adapter of transformers' Trainer and its subclasses: takes over each call of `train()`, and reports the logs."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from functools import wraps
+from numbers import Real
+from types import ModuleType
+from typing import Any
+
+from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.transformers_call import WRAPPED_METHODS, TrainCall
+from hpctrain.adopt.transformers_resume import ResumedTrainCall
+from hpctrain.adopt.transformers_state import StoredCalls
+from hpctrain.base.formatting import listed
+from hpctrain.errors import SettingsError
+
+_NAME = "transformers"
+_KNOWN_TO_RUN = ("loss", "learning_rate", "epoch", "step", "train_loss", "total_flos")
+_OF_SPEED = ("_runtime", "_per_second", "_preparation_time")
+_RENAMED = {"eval_loss": "loss", "eval_accuracy": "accuracy"}
+
+
+def install(module: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> None:
+    """`module` is `transformers.trainer`, which is of no use without accelerate."""
+    if hasattr(module, "Accelerator"):
+        adapter = _TrainerAdapter(module.Trainer, open_run)
+        _wrap_method(module.Trainer, "train", adapter.train)
+        _wrap_method(module.CallbackHandler, "on_log", adapter.on_log)
+        _wrap_method(module.Accelerator, "prepare_data_loader", adapter.prepare_loader)
+
+
+def _wrap_method(kind: type, name: str, wrapper: Callable[..., Any]) -> None:
+    original = getattr(kind, name)
+    setattr(kind, name, wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs)))
+
+
+class _TrainerAdapter:
+    def __init__(self, base: Any, open_run: Callable[[], AdoptedRun | None]) -> None:
+        self._base = base
+        self._open_run = open_run
+        self._run: AdoptedRun | None = None
+        self._stored: StoredCalls | None = None
+        self._call: TrainCall | None = None
+        self._num_calls = 0
+
+    def train(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        run = self._open_run()
+        if run is None or self._call:  # a callback may train a probe
+            return train(trainer, *args, **kwargs)
+        bound = inspect.signature(train).bind(trainer, *args, **kwargs)
+        if obstacle := self._obstacle(trainer, run, bound.arguments.get("trial")):
+            if run.checkpoint and not run.trainer:
+                raise SettingsError(f"the run cannot be resumed {obstacle}: undo that, or use another run.dir")
+            run.note(f"hpctrain cannot save a Trainer {obstacle}: it resumes only from its own files")
+            return train(trainer, *args, **kwargs)
+
+        def train_from(folder: Any) -> Any:
+            bound.arguments["resume_from_checkpoint"] = folder
+            return train(*bound.args, **bound.kwargs)
+
+        stored = self._stored = self._stored or self._take_over(run, trainer)
+        self._num_calls += 1
+        kind = ResumedTrainCall if self._num_calls in stored.common else TrainCall
+        self._call = kind(run, trainer, stored, self._num_calls)
+        first_step = run.num_steps
+        try:
+            return self._call.train(train_from, bound.arguments.get("resume_from_checkpoint"))
+        except Exception:
+            # Scripts try resume_from_checkpoint=True, and call again if there is none. That is one call at every start.
+            if run.num_steps != first_step:
+                stored.common.pop(self._num_calls, None)
+            self._num_calls -= 1
+            raise
+        finally:
+            self._call = None
+
+    def _take_over(self, run: AdoptedRun, trainer: Any) -> StoredCalls:
+        self._run = run
+        run.take_over(_NAME)
+        if run.run_dir.key or run.settings.checkpoint.backup:
+            run.note(f"hpctrain does not encrypt or back up the Trainer's own files in {trainer.args.output_dir}")
+        return StoredCalls(run)
+
+    def _obstacle(self, trainer: Any, run: AdoptedRun, trial: Any) -> str:
+        """Return why the run cannot hold the state of this call; empty if it can."""
+        needed = (*WRAPPED_METHODS, "_inner_training_loop", "_load_from_checkpoint", "get_total_train_batch_size")
+        if missing := [name for name in needed if not hasattr(trainer, name)]:
+            return f"with transformers {sys.modules[_NAME].__version__}, which lacks {listed(missing)}"
+        loop = type(trainer)._inner_training_loop
+        calls_base_loop = "_inner_training_loop" in inspect.unwrap(loop).__code__.co_names
+        obstacles = {
+            "with FSDP": trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled,
+            "with DeepSpeed": trainer.is_deepspeed_enabled,
+            "with sharded weights": any(hasattr(array, "device_mesh") for array in trainer.model.parameters()),
+            "with auto_find_batch_size": trainer.args.auto_find_batch_size,
+            "in a hyperparameter search": trial is not None,
+            "with its own _inner_training_loop": loop is not self._base._inner_training_loop and not calls_base_loop,
+            f"that uses {trainer.args.world_size} of {run.world.size} ranks (on CPUs, set use_cpu=True)": (
+                trainer.args.world_size != run.world.size
+            ),
+        }
+        return next((text for text, applies in obstacles.items() if applies), "")
+
+    def on_log(self, on_log: Any, handler: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
+        control = on_log(handler, args, state, control, logs, **kwargs)
+        self._report(logs)
+        return control
+
+    def _report(self, logs: Mapping[str, Any]) -> None:
+        if not (self._run and self._stored) or self._num_calls < len(self._stored.common):
+            return  # an earlier start has reported what precedes the call of the checkpoint
+        values = {
+            name: float(value)
+            for name, value in logs.items()
+            if isinstance(value, Real) and name not in _KNOWN_TO_RUN and not name.endswith(_OF_SPEED)
+        }
+        if self._call and self._call.step_values and not any(name.startswith("eval_") for name in values):
+            self._call.step_values.update(values)
+        elif values:
+            self._run.log(**{_RENAMED.get(name, name): value for name, value in values.items()})
+
+    def prepare_loader(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """A stop request may also arrive in an evaluation."""
+        from hpctrain.adopt.torch_prepared_loader import shelter_workers
+
+        loader = prepare(*args, **kwargs)
+        if self._run:
+            shelter_workers(loader)
+        return loader

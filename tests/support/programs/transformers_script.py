@@ -1,0 +1,130 @@
+"""A script for torchrun with transformers' Trainer. Its argument is JSON: the options below, and TrainingArguments."""
+
+import hashlib
+import json
+import multiprocessing
+import os
+import random
+import signal
+import sys
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers.trainer_utils import get_last_checkpoint
+
+arguments = json.loads(sys.argv[1])
+features = arguments.pop("features", "").split()
+stops = arguments.pop("stops", [])  # the steps of this start, from 1, in which a signal arrives
+stop_signal = signal.Signals[arguments.pop("signal", "SIGTERM")]
+named = arguments.pop("named", None)
+samples = [{"input_ids": [number, *[number * 7 % 20] * (1 + number % 4)]} for number in range(19)]
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding = torch.nn.Embedding(20, 4)
+        self.norm = torch.nn.BatchNorm1d(5)
+        self.head = torch.nn.Linear(4, 20)
+
+    def forward(self, input_ids, labels):
+        logits = self.head(torch.dropout(self.norm(self.embedding(input_ids)), 0.2, self.training))
+        return {"loss": torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())}
+
+
+def create_model():
+    if "bert" not in features:
+        return Model()
+    from transformers import BertConfig, BertForMaskedLM
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    model = BertForMaskedLM(BertConfig(vocab_size=20, **sizes))
+    if "lora" in features:
+        from peft import LoraConfig, get_peft_model
+
+        return get_peft_model(model, LoraConfig(r=2, lora_dropout=0.1, target_modules=["query", "value"]))
+    return model
+
+
+def masked(rows):
+    labels = torch.tensor([(row["input_ids"] + [0] * 5)[:5] for row in rows])
+    if "unmasked" in features:
+        return {"input_ids": labels, "labels": labels}
+    return {"input_ids": labels * (torch.rand(labels.shape) > 0.3), "labels": labels}
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        yield from random.sample(samples, len(samples))
+
+
+def send_signal():
+    for pid in (*(worker.pid for worker in multiprocessing.active_children()), os.getpid()):
+        os.kill(pid, stop_signal)
+
+
+class Disturbance(TrainerCallback):
+    num_steps = 0
+
+    def on_step_begin(self, args, state, control, model, **_):
+        Disturbance.num_steps += 1
+        if self.num_steps in stops:
+            send_signal()
+        if "nan" in features and state.global_step == 2:
+            model.head.weight.data.fill_(torch.nan)
+
+    def on_prediction_step(self, *_, **__):
+        if "evaluation" in stops:
+            send_signal()
+
+
+class ScriptTrainer(Trainer):
+    def get_train_dataloader(self):
+        if "own_loader" not in features:
+            return super().get_train_dataloader()
+        sampler = WeightedRandomSampler(range(1, 20), 10, generator=torch.Generator().manual_seed(args.process_index))
+        return DataLoader(samples, 2, sampler=sampler, collate_fn=masked, num_workers=args.dataloader_num_workers)
+
+    def compute_loss(self, model, inputs, *more, **options):
+        if model.training:
+            with Path("seen.txt").open("a") as file:
+                file.writelines(f"{self.state.global_step} {row}\n" for row in inputs["labels"][:, 0].tolist())
+        return super().compute_loss(model, inputs, *more, **options)
+
+
+def create_trainer():
+    callbacks = [Disturbance(), *([EarlyStoppingCallback(3, 10.0)] if "early" in features else [])]
+    data = Stream() if "stream" in features else samples
+    return ScriptTrainer(create_model(), args, masked, data, samples[:8], callbacks=callbacks)
+
+
+def result_of(trainer):
+    try:
+        output = trainer.train(get_last_checkpoint("out") if named == "last" else named)
+    except ValueError:
+        if named is not True:
+            raise
+        output = trainer.train()
+    arrays = trainer.model.state_dict().values()
+    return {
+        "weights": hashlib.sha256(repr([array.tolist() for array in arrays]).encode()).hexdigest(),
+        "steps": output.global_step,
+        "logs": [[log["epoch"], log["loss"]] for log in trainer.state.log_history if "loss" in log],
+        "evaluations": [log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log],
+        "loss": trainer.evaluate()["eval_loss"],
+    }
+
+
+defaults = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2}
+defaults |= {"learning_rate": 0.05, "logging_steps": 2, "save_strategy": "no", "label_names": ["labels"]}
+args = TrainingArguments("out", use_cpu=True, report_to=[], disable_tqdm=True, **defaults | arguments)
+Path("out").mkdir(exist_ok=True)
+set_seed(1)
+trainer = create_trainer()
+results = [result_of(trainer)]
+if "calls" in features:
+    results += [result_of(trainer), result_of(create_trainer())]
+if args.process_index == 0:
+    Path("result.json").write_text(json.dumps(results))

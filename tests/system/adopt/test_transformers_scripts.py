@@ -1,0 +1,166 @@
+"""Unchanged scripts with transformers' Trainer end as they do without hpctrain, wherever they are stopped."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+TESTS = Path(__file__).parents[2]
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
+# The highest loss counts as the best, so that the best weights are not the last.
+BEST = {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}
+CASES = {
+    "steps": {**BY_STEPS, **BEST, "eval_on_start": True, "named": "last"},
+    "workers": {**BY_EPOCH, "dataloader_num_workers": 2, "named": True},
+    "by_length": {"train_sampling_strategy": "group_by_length", "signal": "SIGUSR1"},
+    "own_loader": {"features": "own_loader", "dataloader_num_workers": 1, "signal": "SIGUSR1"},
+    "stream": {"features": "stream", "max_steps": 7},
+    "sharded_stream": {"features": "stream", "max_steps": 5, "accelerator_config": {"dispatch_batches": False}},
+    "early": {**BY_STEPS, **BEST, "features": "early", "eval_steps": 1},
+    "tied_bf16": {"features": "bert", "bf16": True},
+    "lora": {**BY_EPOCH, **BEST, "features": "bert lora"},
+    "calls": {**BY_STEPS, **BEST, "features": "calls", "num_train_epochs": 1},
+    "persistent": {
+        **BY_STEPS,
+        "features": "unmasked",
+        "dataloader_num_workers": 1,
+        "dataloader_persistent_workers": True,
+    },
+    "three_ranks": {"features": "bert", "ranks": 3},
+    "one_rank": {"ranks": 1, "per_device_train_batch_size": 4},
+}
+
+
+class ScriptFolder:
+    """Starts the script in one folder."""
+
+    def __init__(self, server, path, settings):
+        self._server = server
+        self._settings = settings
+        self.path = path
+        path.mkdir()
+
+    def start(self, settings="", ranks=2, **arguments):
+        request = [str(self.path), ranks, self._settings + settings, json.dumps(arguments)]
+        print(json.dumps(request), file=self._server.stdin, flush=True)
+        code = int(self._server.stdout.readline())
+        self.output = (self.path / "output.txt").read_text()
+        print(self.output)
+        return code
+
+    def read(self, name="result.json"):
+        return json.loads((self.path / name).read_text())
+
+    def seen(self):
+        return sorted((self.path / "seen.txt").read_text().splitlines())
+
+    def files(self, folder="out"):
+        return sorted(file.relative_to(self.path) for file in (self.path / folder).rglob("*"))
+
+
+@pytest.fixture(scope="module")
+def server():
+    command = [sys.executable, TESTS / "support/programs/forked_trainers.py"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield process
+
+
+@pytest.fixture
+def plain(server, tmp_path):
+    return ScriptFolder(server, tmp_path / "plain", "")
+
+
+@pytest.fixture
+def adopted(server, tmp_path):
+    return ScriptFolder(server, tmp_path / "adopted", "run.dir=run run.resume=auto run.curves=false ")
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_stop_after_each_step_changes_nothing(plain, adopted, case):
+    assert plain.start(**CASES[case]) == 0
+    for step in range(sum(call["steps"] for call in plain.read())):
+        assert adopted.start(**CASES[case], stops=[1]) == 75
+        assert adopted.read("run/summary.json")["steps"] == step + 1
+    assert adopted.start(**CASES[case], stops=[1]) == 0
+    assert adopted.read("run/summary.json")["status"] == "completed"
+    assert adopted.seen() == plain.seen()
+    assert adopted.read() == plain.read()
+    assert adopted.files() == plain.files()
+
+
+def test_a_kill_and_the_loss_of_output_dir_lose_nothing(plain, adopted):
+    case = CASES["steps"]
+    assert plain.start(**case) == 0
+    assert adopted.start("checkpoint.every_steps=1", **case, stops=[6], signal="SIGKILL") == 1
+    for _ in ("resumed", "completed"):
+        shutil.rmtree(adopted.path / "out")
+        assert adopted.start(**case) == 0
+        assert "is not used" not in adopted.output
+        assert adopted.read() == plain.read()
+    assert adopted.seen().count(plain.seen()[0]) == 1
+
+
+def test_workers_of_an_evaluation_outlive_the_signal(adopted):
+    assert adopted.start(**CASES["workers"], per_device_eval_batch_size=1, stops=["evaluation"]) == 75
+    assert adopted.read("run/summary.json")["steps"] == 4
+
+
+@pytest.mark.parametrize(
+    ("case", "shorter"),
+    [
+        ({**BY_EPOCH, **BEST, "num_train_epochs": 3, "features": "own_loader"}, {"num_train_epochs": 2}),
+        ({}, {"num_train_epochs": 1}),
+        ({"max_steps": 7, "features": "stream"}, {"max_steps": 4}),
+    ],
+)
+def test_a_completed_run_can_be_made_longer(plain, adopted, case, shorter):
+    case = {**case, "lr_scheduler_type": "constant"}
+    assert plain.start(**case) == adopted.start(**case | shorter) == adopted.start(**case) == 0
+    assert adopted.seen() == plain.seen()
+    for key in ("weights", "evaluations"):
+        assert adopted.read()[0][key] == plain.read()[0][key]
+
+
+@pytest.mark.parametrize("step", [1, 3])
+def test_a_named_checkpoint_counts_only_at_the_first_start(plain, adopted, step):
+    assert plain.start(save_strategy="steps", save_steps=1, seed=3) == 0
+    named = str(plain.path / f"out/checkpoint-{step}")
+    assert plain.start(named=named) == 0
+    assert adopted.start(named=named, stops=[1]) == 75
+    assert adopted.read("run/summary.json")["steps"] == step + 1
+    assert adopted.start(named=named) == 0
+    assert adopted.read() == plain.read()
+
+
+def test_other_ranks_need_the_same_global_batch(plain, adopted):
+    assert plain.start(dataloader_drop_last=True, max_steps=2) == 0
+    assert adopted.start(stops=[1], max_steps=2) == 75
+    assert adopted.start(ranks=1, max_steps=2) == 2
+    assert "8 samples on 2 ranks, and would now have 4 on 1" in adopted.output
+    assert adopted.start(ranks=1, max_steps=2, gradient_accumulation_steps=4) == 0
+    assert adopted.seen() == plain.seen()
+
+
+def test_another_model_is_refused(adopted):
+    assert adopted.start(stops=[1]) == 75
+    assert adopted.start(features="bert") == 2
+    assert adopted.output.count("do not fit those of the checkpoint") == 1
+
+
+def test_weights_that_are_not_finite_are_not_saved(plain, adopted):
+    assert adopted.start("checkpoint.every_steps=1 checkpoint.keep=1", features="nan") not in (0, 75)
+    assert "after step 3 the weights" in adopted.output
+    assert adopted.start() == plain.start() == 0
+    assert adopted.read() == plain.read()
+
+
+def test_what_cannot_be_saved_is_a_plain_script(adopted):
+    assert adopted.start(auto_find_batch_size=True) == 0
+    assert "cannot save a Trainer with auto_find_batch_size" in adopted.output
+    summary = adopted.read("run/summary.json")
+    assert (summary["trainer"], summary["steps"]) == ("torch", 6)
