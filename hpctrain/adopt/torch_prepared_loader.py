@@ -58,7 +58,20 @@ class _EagerLoader(DataLoader[Any]):
     def __init__(self, prepared: Any) -> None:
         vars(self).update(vars(prepared.base_dataloader))
         self._prepared = prepared
+        self.follows_indices = type(prepared).__name__ == "DataLoaderShard"  # a dispatcher joins several batches
+        # The replay must find the generator of the collator, which transformers wraps, and seeds at its first call.
+        collator: Any = getattr(self.collate_fn, "data_collator", self.collate_fn)
+        self.collate_fn = collator
+        if hasattr(collator, "create_rng") and collator.seed and collator.generator is None and not self.num_workers:
+            collator.create_rng()
 
     def __iter__(self) -> Any:
-        batches = iter(self._prepared)
-        return chain([*islice(batches, 1)], batches)
+        self._prepared.set_epoch(self._prepared.iteration)
+        base = vars(self._prepared.base_dataloader)
+        batch_sampler = base["batch_sampler"]
+        base["batch_sampler"] = self.batch_sampler  # the replay may have put in one that can skip
+        try:
+            batches = iter(self._prepared)
+            return chain([*islice(batches, 1)], batches)
+        finally:
+            base["batch_sampler"] = batch_sampler

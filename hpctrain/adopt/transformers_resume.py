@@ -127,6 +127,8 @@ class ResumedTrainCall(TrainCall):
         if self._has_steps:
             self._common["weights"] = {}  # frees their memory
             self._resume_loader()
+        elif self._has_same_batches:  # the collator's generator also serves evaluations and later calls
+            self._loader.resume({**self._of_rank["loader"], "passes": 0, "is_over": True}, in_pass=False)
         # Only the first pass of persistent workers draws a seed from the generator that dropout uses too.
         for name in self._common["persistent_loaders"]:
             if trainer.eval_dataset is not None:

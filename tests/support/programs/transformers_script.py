@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import random
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -55,14 +56,26 @@ def masked(rows):
     return {"input_ids": labels * (torch.rand(labels.shape) > 0.3), "labels": labels}
 
 
+def create_collator():
+    if "seeded_mlm" not in features:
+        return masked
+    from tokenizers import Tokenizer, models
+    from transformers import DataCollatorForLanguageModeling, PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({str(number): number for number in range(20)}, "0"))
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", mask_token="19")
+    return DataCollatorForLanguageModeling(tokenizer, mlm_probability=0.9, seed=5)
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         yield from random.sample(samples, len(samples))
 
 
 def send_signal():
-    for pid in (*(worker.pid for worker in multiprocessing.active_children()), os.getpid()):
-        os.kill(pid, stop_signal)
+    """It comes from another process, since a worker obeys its own rank."""
+    pids = " ".join(str(worker.pid) for worker in multiprocessing.active_children())
+    subprocess.run(["sh", "-c", f"kill -{stop_signal.value} {pids} {os.getpid()}"], check=False)
 
 
 class Disturbance(TrainerCallback):
@@ -97,7 +110,7 @@ class ScriptTrainer(Trainer):
 def create_trainer():
     callbacks = [Disturbance(), *([EarlyStoppingCallback(3, 10.0)] if "early" in features else [])]
     data = Stream() if "stream" in features else samples
-    return ScriptTrainer(create_model(), args, masked, data, samples[:8], callbacks=callbacks)
+    return ScriptTrainer(create_model(), args, create_collator(), data, samples[:8], callbacks=callbacks)
 
 
 def result_of(trainer):
