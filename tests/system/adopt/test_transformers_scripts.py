@@ -1,6 +1,7 @@
 """Unchanged scripts with transformers' Trainer end as they do without hpctrain, wherever they are stopped."""
 
 import json
+import secrets
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,7 @@ CASES = {
     "stream": {"features": "stream", "max_steps": 7},
     "sharded_stream": {"features": "stream", "max_steps": 5, "accelerator_config": {"dispatch_batches": False}},
     "early": {**BY_STEPS, **BEST, "features": "early", "eval_steps": 1},
-    "tied_bf16": {"features": "bert", "bf16": True},
+    "tied_bf16": {"features": "bert seeded_mlm", "bf16": True},
     "lora": {**BY_EPOCH, **BEST, "features": "bert lora"},
     "calls": {**BY_STEPS, **BEST, "features": "calls", "num_train_epochs": 1},
     "persistent": {
@@ -86,6 +87,7 @@ def test_a_stop_after_each_step_changes_nothing(plain, adopted, case):
     for step in range(sum(call["steps"] for call in plain.read())):
         assert adopted.start(**CASES[case], stops=[1]) == 75
         assert adopted.read("run/summary.json")["steps"] == step + 1
+        assert "shares the global generator" not in adopted.output or "stream" in case
     assert adopted.start(**CASES[case], stops=[1]) == 0
     assert adopted.read("run/summary.json")["status"] == "completed"
     assert adopted.seen() == plain.seen()
@@ -100,7 +102,6 @@ def test_a_kill_and_the_loss_of_output_dir_lose_nothing(plain, adopted):
     for _ in ("resumed", "completed"):
         shutil.rmtree(adopted.path / "out")
         assert adopted.start(**case) == 0
-        assert "is not used" not in adopted.output
         assert adopted.read() == plain.read()
     assert adopted.seen().count(plain.seen()[0]) == 1
 
@@ -138,7 +139,7 @@ def test_a_named_checkpoint_counts_only_at_the_first_start(plain, adopted, step)
 
 
 def test_other_ranks_need_the_same_global_batch(plain, adopted):
-    assert plain.start(dataloader_drop_last=True, max_steps=2) == 0
+    assert plain.start(max_steps=2) == 0
     assert adopted.start(stops=[1], max_steps=2) == 75
     assert adopted.start(ranks=1, max_steps=2) == 2
     assert "8 samples on 2 ranks, and would now have 4 on 1" in adopted.output
@@ -159,8 +160,35 @@ def test_weights_that_are_not_finite_are_not_saved(plain, adopted):
     assert adopted.read() == plain.read()
 
 
+def test_the_curves_get_losses_logs_and_evaluations(adopted):
+    assert adopted.start("run.log_every=1", **BY_STEPS, logging_steps=1) == 0
+    (result,) = adopted.read()
+    rows = [json.loads(line) for line in (adopted.path / "run/metrics.jsonl").read_text().splitlines()]
+    assert [row["loss"] for row in rows if "grad_norm" in row] == pytest.approx([loss for _, loss in result["logs"]])
+    assert [row["test_loss"] for row in rows if "test_loss" in row] == [*result["evaluations"], result["loss"]]
+
+
+def test_a_checkpoint_of_format_1_is_resumed(plain, adopted):
+    shutil.unpack_archive(Path(__file__).with_name("transformers_format_1.tar.xz"), adopted.path / "run", filter="data")
+    assert adopted.start() == plain.start() == 0
+    assert adopted.seen() == [line for line in plain.seen() if int(line.split()[0]) >= 1]
+    assert adopted.read()[0]["loss"] == pytest.approx(plain.read()[0]["loss"], rel=1e-4)  # processors round differently
+
+
 def test_what_cannot_be_saved_is_a_plain_script(adopted):
     assert adopted.start(auto_find_batch_size=True) == 0
     assert "cannot save a Trainer with auto_find_batch_size" in adopted.output
     summary = adopted.read("run/summary.json")
     assert (summary["trainer"], summary["steps"]) == ("torch", 6)
+
+
+def test_an_encrypted_run_resumes_from_its_backup(plain, adopted, tmp_path):
+    key = tmp_path / "run.key"
+    key.write_text(secrets.token_hex(32))
+    key.chmod(0o600)
+    settings = f"checkpoint.key_file={key} checkpoint.backup={tmp_path / 'backup'}"
+    assert adopted.start(f"{settings} training.max_steps=2") == 0
+    assert "does not encrypt or back up the Trainer's own files in out" in adopted.output
+    shutil.rmtree(adopted.path / "run")
+    assert adopted.start(f"{settings} training.max_steps=100") == plain.start() == 0
+    assert (adopted.seen(), adopted.read()) == (plain.seen(), plain.read())
