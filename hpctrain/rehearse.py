@@ -74,7 +74,10 @@ def _rehearse(given: argparse.Namespace, script: UserScript | None) -> int:
     folder = _new_folder(given.keep)
     try:
         say(f"Rehearsal of about {given.steps} steps, from step 0, in {folder}")
-        say("The real run is not touched. Files that your own code writes are written, in every launch.")
+        if script and script.is_adopted:
+            say("The script reads and writes its own files in every launch, including its checkpoints.")
+        else:
+            say("The real run is not touched. Files that your own code writes are written, in every launch.")
         if script and script.warning():
             say("\n".join(wrapped(f"note: {script.warning()}")))
         say("")
@@ -96,7 +99,7 @@ def _program(given: argparse.Namespace, script: UserScript | None) -> RehearsedP
         settings = script.settings(given.job)
         script.partial_job(settings)
         replace(script, arguments=()).check(has_this_python=True)  # the arguments may have credentials
-        return RehearsedProgram(launcher, script.words, given.timeout, {SETTINGS: shlex.join(settings)})
+        return RehearsedProgram(launcher, script.rank_words, given.timeout, {SETTINGS: shlex.join(settings)})
     if not given.job:
         raise InputError("say what to rehearse: JOB.toml with its settings, or -- SCRIPT.py with its arguments")
     request = parse(given.job)

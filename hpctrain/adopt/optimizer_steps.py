@@ -6,12 +6,18 @@ It never communicates, because the ranks of such a script need not make the same
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from hpctrain.adopt.adopted_run import AdoptedRun
-from hpctrain.adopt.own_resume import OwnResume
+from hpctrain.adopt.own_resume import OwnResume, earlier_steps
 from hpctrain.torch_support import patches
+
+if TYPE_CHECKING:
+    from hpctrain.adopt.torch_sample_count import SampleCount
+
+# torch.compile traces the first step, and one of the next two may have the short batch at the end of an epoch.
+_STEPS_WITH_COUNT = (2, 3)
 
 
 class OptimizerSteps:
@@ -23,6 +29,8 @@ class OptimizerSteps:
         self._num_steps = 0  # of this start
         self._last_steps: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # in which each optimizer has updated
         self._is_updating = False
+        self._has_updated = False
+        self._sample_count: SampleCount | None = None
 
     def install(self) -> None:
         """When torch is imported."""
@@ -35,6 +43,9 @@ class OptimizerSteps:
         was_updating, self._is_updating = self._is_updating, False  # one step may call another
         self._own_resume.stop_watching()
         run = self._open_run()
+        if run and not self._has_updated:
+            self._has_updated = True
+            run.meter.earlier_steps = earlier_steps(optimizer)
         if run is None or run.trainer or run.checkpoint or not was_updating:
             return
         if optimizer in self._last_steps:
@@ -50,11 +61,29 @@ class OptimizerSteps:
         if self._num_steps == 1:
             if run.world.rank == 0:
                 self._own_resume.report(run, optimizer)
-            weights = (weights for group in optimizer.param_groups for weights in group["params"])
-            run.begin_training(num_weights=sum(array.numel() for array in weights))
+            run.begin_training(num_weights=sum(array.numel() for array in _weights(optimizer)))
+        if run.settings.max_steps or run.settings.run.count_flops:  # as in every study
+            self._count_samples(run)
+        if run.observer:
+            # Reading a whole DTensor would communicate.
+            parts = (array.to_local() if hasattr(array, "to_local") else array for array in _weights(optimizer))
+            run.trained = {"model": [array.detach() for array in parts]}
         rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
         run.count_step({"learning_rate": rate} if isinstance(rate, float) else {})
-        if 0 < run.settings.max_steps <= self._num_steps:
+        if run.wants_end or 0 < run.settings.max_steps <= self._num_steps:
             run.finish(is_stopped=False)
             raise SystemExit(0)
         run.stop_if_unheard()
+
+    def _count_samples(self, run: AdoptedRun) -> None:
+        if self._sample_count:
+            run.meter.passes = max(run.meter.passes, self._sample_count.close(), key=sum)
+            self._sample_count = None
+        if self._num_steps + 1 in _STEPS_WITH_COUNT:
+            from hpctrain.adopt import torch_sample_count
+
+            self._sample_count = torch_sample_count.SampleCount()
+
+
+def _weights(optimizer: Any) -> list[Any]:
+    return [array for group in optimizer.param_groups for array in group["params"]]

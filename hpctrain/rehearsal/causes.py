@@ -12,6 +12,14 @@ THROUGH_HOST = (
     'the direct path between the GPUs gives wrong values here. Train with device_path="staged", run hpctrain doctor, '
     "and please report it."
 )
+UNSEEDED_SCRIPT = (
+    "the script sets no seed, and hpctrain sets none for it: call seed_everything (Lightning), set_seed (transformers) "
+    "or torch.manual_seed before the model and the data are made. Or it resumes from files of its first run."
+)
+OUTSIDE_OF_TRAINER = (
+    "state that the trainer's checkpoint lacks, such as a counter or a generator in the module, a callback or the data "
+    "set. Keep it in a buffer of the model, or in the saved state of a callback."
+)
 _PLAIN_LOADER = "the batches do not come from run.loader(), which divides them among ranks and knows their position."
 
 

@@ -38,6 +38,7 @@ class Rehearsal:
         self._privacy_key = "key" + secrets.token_hex(32)
         self._reference = Recording()
         self._facts: list[RecordedFacts] = []  # of the runs in the reference
+        self._trainer = ""  # see `RecordedFacts`
         self._ignored: set[str] = set()
         self._is_repeatable = False  # bit for bit
         self.notes: list[str] = []
@@ -57,8 +58,15 @@ class Rehearsal:
         if repeat.is_failure:
             self.notes.append("nothing else can be compared until two undisturbed runs agree")
             return
+        if self._trainer == "torch":
+            yield RehearsalRow(_RESUME, "not compared", "hpctrain saves nothing: the script resumes from its own files")
+            if self._ranks > 1:
+                yield RehearsalRow(_ONE_RANK, "not compared", "the script divides its data among the ranks itself")
+            return
         yield self._resume()
-        if self._ranks > 1:
+        if self._ranks > 1 and self._trainer:
+            yield self._trainer_on_one_rank()
+        elif self._ranks > 1:
             yield self._one_rank()
             if any(facts.has_gpu for facts in self._facts):
                 yield self._through_host()
@@ -86,11 +94,19 @@ class Rehearsal:
                 "the script has ended without opening a hpctrain.Run or calling hpctrain.fit, so it cannot be stopped "
                 "or compared: see docs/own_loop.md"
             )
+        self._trainer = next(iter(reference.facts.values())).trainer
+        if self._trainer and not reference.steps:
+            raise InputError(
+                "the script has ended without a step of a torch optimizer. If it has resumed from its own files, give "
+                "it arguments with which it starts from scratch"
+            )
         if not reference.steps:
             raise InputError("the run has made no step: end each step of the loop with run.step(loss=loss)")
         self._reference = reference
         self._facts = [facts for facts in reference.facts.values() if facts.ranks]
-        if not any(step.batch_size for step in reference.steps.values()):
+        if self._trainer == "torch":
+            self.notes.append("of a script with its own loop, only the weights and learning rate of rank 0 are seen")
+        elif not self._trainer and not any(step.batch_size for step in reference.steps.values()):
             self.notes.append(
                 "no batch came from run.loader(), so samples were not compared. Unless the script divides its batches "
                 "itself, all ranks do the same work"
@@ -107,7 +123,10 @@ class Rehearsal:
         self._ignored = varying_names(self._reference, second.recording)
         comparison = compare(self._reference, second.recording, self._ignored)
         if differences := comparison.differences:
-            return self._different_row(_REPEAT, differences, causes.cause_in_repeat(differences))
+            if self._trainer == "torch":  # resuming from the files of the first run is what it should do
+                return RehearsalRow(_REPEAT, "not compared", "it differs: the script has no seed, or has resumed")
+            cause = causes.UNSEEDED_SCRIPT if self._trainer else causes.cause_in_repeat(differences)
+            return self._different_row(_REPEAT, differences, cause)
         if self._ignored:
             names = sorted({"/".join(name.split("/")[:2]) for name in self._ignored})
             self.notes.append(f"left out, because they differ between undisturbed runs: {listed(names)}")
@@ -132,10 +151,9 @@ class Rehearsal:
             return _failed_row(_RESUME, launch)
         stops = launch.recording.stops
         if not stops:
-            advice = (
-                "A loop stops only where it can resume exactly. If that is the end of an epoch, give more --steps. "
-                "With run.epochs() and run.loader(), or with run.steps(), it can stop after a step."
-            )
+            advice = "A loop stops only where it can resume exactly. If that is the end of an epoch, give more --steps."
+            if not self._trainer:
+                advice += " With run.epochs() and run.loader(), or with run.steps(), it can stop after a step."
             return RehearsalRow(_RESUME, "FAILED", f"asked to stop at {requests[0]}, it went on", wrapped(advice))
         if stops[0].step > requests[0].step:
             self.notes.append(f"asked to stop at {requests[0]}, the run went on until {stops[0]}")
@@ -143,7 +161,7 @@ class Rehearsal:
         if differences := comparison.differences:
             earlier = [stop for stop in stops if stop <= differences[0].place]
             context = f", after the stop at {earlier[-1]}" if earlier else ""
-            cause = causes.cause_in_resume(differences, self._reference)
+            cause = causes.OUTSIDE_OF_TRAINER if self._trainer else causes.cause_in_resume(differences, self._reference)
             return self._different_row(_RESUME, differences, cause, context)
         epoch_ends = self._reference.epoch_ends()
         places = [f"{stop} (end of an epoch)" if stop in epoch_ends else str(stop) for stop in stops]
@@ -177,6 +195,16 @@ class Rehearsal:
             bits = " in 16 bits" if any(facts.has_16_bits for facts in self._facts) else ""
             return RehearsalRow(_ONE_RANK, "same", _closeness(comparison, bits))
         return self._control_row(differences) or _one_rank_row(differences, self._reference, alone.recording)
+
+    def _trainer_on_one_rank(self) -> RehearsalRow:
+        alone = self._launch("one-rank", 1)
+        if alone.failure or not alone.recording.steps:
+            remark = "it does not run on one rank, as when it sets the number of devices"
+            return RehearsalRow(_ONE_RANK, "not compared", remark, _output(alone))
+        comparison = compare(self._reference, alone.recording, self._ignored)
+        if comparison.differences:
+            return RehearsalRow(_ONE_RANK, "expected", f"it runs, but the batches of {self._trainer} are per rank")
+        return RehearsalRow(_ONE_RANK, "same", _closeness(comparison))
 
     def _control_row(self, differences: list[RunDifference]) -> RehearsalRow | None:
         """Compare again without dropout and the like. Returns None if that tells nothing new."""

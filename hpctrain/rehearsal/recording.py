@@ -58,6 +58,7 @@ class RecordedFacts:
         turned_off: what a control run has done without.
         is_balanced: whether batches are divided by the measured speeds of the ranks.
         has_mesh: whether several ranks compute one replica.
+        trainer: the library that trains an unchanged script, "torch" if it has its own loop; empty for other runs.
     """
 
     ranks: int = 0
@@ -71,6 +72,7 @@ class RecordedFacts:
     has_16_bits: bool = False
     has_gpu: bool = False
     has_torch: bool = False
+    trainer: str = ""
 
 
 @dataclass

@@ -62,6 +62,8 @@ def closing_lines(rows: Sequence[RehearsalRow], notes: Sequence[str]) -> Iterato
         yield from wrapped(f"note: {note}")
     if any(row.is_failure for row in rows):
         yield "The runs do not agree."
+    elif all(row.result == "not compared" for row in rows[1:]):
+        yield "It runs, but nothing could be compared."
     elif left_out := [row.title for row in rows if row.result == "not compared"]:
         yield f"The runs that were compared agree. Not compared: {listed(left_out)}."
     elif any(row.result == "expected" for row in rows):

@@ -45,14 +45,16 @@ def use_gpu(engine: str, device: str, group: Group) -> Gpu | None:
     if engine == "cupy":
         use_cupy_gpu(group)
         return _CupyGpu()
-    return _TorchGpu() if engine == "torch" and use_torch_device(device, group) != "cpu" else None
+    return TorchGpu() if engine == "torch" and use_torch_device(device, group) != "cpu" else None
 
 
-class _TorchGpu:
-    def __init__(self) -> None:
+class TorchGpu:
+    """Implements `Gpu`, for the current one or that with this `number`."""
+
+    def __init__(self, number: int | None = None) -> None:
         self._torch = import_module("torch")
         self._cuda = self._torch.cuda
-        self._number = self._cuda.current_device()
+        self._number = self._cuda.current_device() if number is None else number
 
     def identity(self) -> str:
         return str(self._cuda.get_device_properties(self._number).uuid)

@@ -90,6 +90,7 @@ class RunReports:
             info,
             device=info.device + self._device_path,
             notes=notes,
+            is_adopted=run.is_adopted,
             checkpoints=info.checkpoints or run.saver.description(),
             how_to_continue=how_to_resume(request, run.dir) if request.is_script else "",
             start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
@@ -191,7 +192,7 @@ class RunReports:
             offsets = clock_offsets(group.comm, group.topology.nodes)
             if group.rank == 0:
                 write_json(run.run_dir.trace, trace_json(sections, offsets))
-        if steps := run.statistics.gather_steps(group):
+        if not run.is_adopted and (steps := run.statistics.gather_steps(group)):
             write_whole(run.run_dir.steps, _npz_bytes(run.run_dir.steps, steps, None))
 
     def fail(self, error: BaseException) -> None:

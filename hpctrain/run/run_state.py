@@ -52,6 +52,7 @@ class RunState(ABC):
     timer: StepTimer
     flops: ModelFlops
     is_adopted = False  # whether it is the run of an unchanged script
+    trainer = ""  # the library whose adapter tells the steps of such a script
 
     def __init__(self) -> None:
         self.stop_request = StopRequest()
@@ -61,6 +62,7 @@ class RunState(ABC):
         self.best: BestCheckpoint | None = None  # with checkpoint.keep_best
         self.supervised: SupervisedRun | None = None
         self.observer: RunObserver | None = None
+        self.trained: dict[str, Any] = {}  # for the observer: what an unchanged script trains, by name
         self.privacy: PrivacyBudget | None = None
         self.info: RunInfo | None = None
         self.num_steps = 0

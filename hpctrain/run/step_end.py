@@ -109,7 +109,7 @@ class StepEnd:
             learning_rate=more.pop("learning_rate"),
             samples=samples,
             seconds=seconds,
-            bytes_sent=run.world.traffic.bytes_sent,
+            bytes_sent=None if run.is_adopted else run.world.traffic.bytes_sent,
             more=more,
             epsilon=run.privacy.epsilon if run.privacy else None,
         )

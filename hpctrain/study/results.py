@@ -96,6 +96,11 @@ class StudyRun:
     joules_per_sample: float | None = None
     energy_source: str = ""
 
+    @property
+    def is_adopted(self) -> bool:
+        """Whether it is a timed run of an unchanged script: only these lack the parts of a step."""
+        return self.step_seconds is not None and self.compute is None
+
 
 class FileCount(NamedTuple):
     """A number of files, and their bytes."""
@@ -149,6 +154,7 @@ class Study:
         link: the link between nodes that forecasts assume, as text.
         notes: remarks for the reader, in sentences.
         storage: counts the files of a completed run.
+        own_communication: what an unchanged script communicates with; empty for other studies.
     """
 
     name: str
@@ -164,3 +170,4 @@ class Study:
     link: str = ""
     notes: tuple[str, ...] = ()
     storage: Callable[[StudyRun], StorageUse] = field(default=lambda run: StorageUse(), compare=False)
+    own_communication: str = ""

@@ -11,6 +11,7 @@ from rich.text import Text
 from hpctrain.base import formatting
 from hpctrain.base.printable import one_line
 from hpctrain.run.reporters.metric_curves import MetricCurves, metric_curves
+from hpctrain.run.reporters.reporter import UNDIVIDED
 from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.watch.braille import Curve, Scale, draw, fitting_scale
 from hpctrain.watch.rank_states import RankState, stragglers, verdict
@@ -44,9 +45,9 @@ def lines(snapshot: RunSnapshot, width: int, height: int, encoding: str = "utf-8
 
     The curves fill the remaining space.
     """
-    meaning = "train: the batch of the last logged step; test: the last evaluation" * bool(snapshot.steps)
-    head = [*_header(snapshot, width), Text(meaning, _QUIET)]
     metrics, num_charts = [*metric_curves(snapshot.lines).values()], max(2, width // _CHART_WIDTH)
+    meaning = "train: the batch of the last logged step; test: the last evaluation" * bool(snapshot.steps and metrics)
+    head = [*_header(snapshot, width), Text(meaning, _QUIET)]
     time_lines = [*_newest_values(metrics[num_charts:], width), *_speed(snapshot), *_sections(snapshot, width)]
     notices = [*_restarts(snapshot), *_notices(snapshot)]
     room = height - len(head) - len(time_lines) - len(notices) - _LEAST_CHART - 2
@@ -197,6 +198,8 @@ def _sections(snapshot: RunSnapshot, width: int) -> list[Text]:
     total = sum(seconds.values())
     if not total:
         return []
+    if snapshot.is_adopted:
+        return [_labelled("parts", "bold", UNDIVIDED)]
     bar, legend = Text(), Text()
     end = 0.0
     for name, value in seconds.items():
@@ -209,7 +212,7 @@ def _sections(snapshot: RunSnapshot, width: int) -> list[Text]:
 
 def _ranks(snapshot: RunSnapshot, room: int) -> list[Text]:
     """The stragglers, then a line for each rank, stragglers first, as far as there is space."""
-    if not snapshot.ranks:
+    if not snapshot.ranks or snapshot.is_adopted:  # flight records lack the calls of a script's own backend
         return []
     found = [_labelled("ranks", "bold", verdict(snapshot.ranks) or _balance(snapshot.ranks))]
     if snapshot.status not in ("running", "silent"):

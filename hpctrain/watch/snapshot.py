@@ -77,6 +77,11 @@ class RunSnapshot:
         return "running" if self.info else "not begun"
 
     @property
+    def is_adopted(self) -> bool:
+        """Whether it is the run of an unchanged script."""
+        return bool(self.info and self.info.is_adopted)
+
+    @property
     def exit_code(self) -> int | None:
         """Exit code of the run: 0 completed, 75 preempted, 1 anything else; None while it runs."""
         if (self.summary is None and not self._is_gone) or self.status == "restarting":
@@ -96,6 +101,8 @@ class RunSnapshot:
     @property
     def step(self) -> int:
         """Number of completed steps, as far as it was written."""
+        if self.is_adopted and self.summary and "steps" in self.summary:  # it may be ended between two lines
+            return int(self.summary["steps"])
         first = self.info.first_step if self.info else 0
         return max(first, int(self.lines[-1]["step"])) if self.lines else first
 

@@ -41,6 +41,8 @@ class RehearsalRecorder:
 
             self._control = torch_control.ControlPatches(self._is_training)
         self._write("open", {})
+        if run.is_adopted:  # it may never make a step
+            self._write("facts", {"trainer": "torch"})
 
     def close(self) -> None:
         """The run has ended, in whatever way."""
@@ -72,7 +74,13 @@ class RehearsalRecorder:
             del state.numbers["learning_rate"]
         samples: set[int] = set()
         facts = self._facts()
-        if not facts["is_asynchronous"]:  # else the other ranks are at other steps
+        if run.trainer:
+            samples = samples.union(*run.world.comm.gather_objects(self._samples, root=0))
+            for name, thing in run.trained.items():
+                state.add_of_ranks(name, thing.state_dict(), run.world.comm)
+        elif run.is_adopted:  # the ranks of a plain script need not make the same steps
+            state.add_tree("model", run.trained["model"])
+        elif not facts["is_asynchronous"]:  # else the other ranks are at other steps
             samples = samples.union(*run.world.comm.gather_objects(self._samples, root=0))
             state.add_snapshots(snapshots, run.world.comm)
             state.add_tracked(run.tracked.objects, run.world.comm)
@@ -90,12 +98,12 @@ class RehearsalRecorder:
         self._follow_orders()
 
     def _follow_orders(self) -> None:
-        """Ranks vote on a request in the next step. Only a job looks for `run.stop()` at once."""
+        """Ranks vote on a request in the next step. A loop with `Run` does so for `run.stop()` too."""
         run, orders = self._run, self._orders
         next_step = run.num_steps + 1
         if (run.dir.name, next_step) == (orders.stop_run, orders.stop_step) and run.world.rank == 0:
             signal.raise_signal(signal.SIGUSR1)
-        if run.num_steps >= orders.steps or (next_step == orders.steps and not self._job):
+        if run.num_steps >= orders.steps or (next_step == orders.steps and not (self._job or run.is_adopted)):
             run.wants_end = True
 
     def _is_training(self) -> bool:
@@ -108,7 +116,7 @@ class RehearsalRecorder:
         return has_drawn
 
     def _untracked(self) -> dict[str, list[float]]:
-        if self._job or self._run.world.rank or "torch" not in sys.modules:
+        if self._job or self._run.is_adopted or self._run.world.rank or "torch" not in sys.modules:
             return {}
         from hpctrain.run.recording.torch_untracked import untracked_states
 
@@ -130,6 +138,11 @@ class RehearsalRecorder:
                 by_ranks.add(f"compression ({parallel.compression})")
         if run.privacy:
             by_ranks.add("the noise of DP-SGD")
+        has_gpu = any(gpu_arrays_of(array) for array in weights)
+        trainer = ""
+        if run.is_adopted:
+            has_gpu = bool(run.info and run.info.device.startswith("cuda"))
+            trainer = run.trainer or "torch"
         return {
             "ranks": run.world.size,
             "by_ranks": sorted(by_ranks),
@@ -140,8 +153,9 @@ class RehearsalRecorder:
             "has_divided_stream": bool(run.info and "a divided stream" in run.info.data),
             "has_mesh": any(synchronizer.plan.axes["data"].size < run.world.size for synchronizer in synchronizers),
             "has_16_bits": any(array.itemsize == 2 for array in weights),
-            "has_gpu": any(gpu_arrays_of(array) for array in weights),
+            "has_gpu": has_gpu,
             "has_torch": "torch" in sys.modules,
+            "trainer": trainer,
         }
 
     def _write(self, event: str, content: Mapping[str, Any]) -> None:

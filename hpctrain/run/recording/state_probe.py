@@ -72,7 +72,7 @@ class StateProbe:
                 continue
             model = tracked_model(thing)
             if model is None:
-                self._add_of_ranks(name, stateful(name, thing).get(), comm)
+                self.add_of_ranks(name, stateful(name, thing).get(), comm)
             elif not any(model.module is module for module in modules):
                 if all(comm.gather_objects(model.has_only_arrays())):
                     prefix = f"{name}." if modules else ""
@@ -81,7 +81,7 @@ class StateProbe:
                     self.add_tree(name, model.whole().get())
                 modules.append(model.module)
 
-    def _add_of_ranks(self, name: str, tree: Any, comm: Communicator) -> None:
+    def add_of_ranks(self, name: str, tree: Any, comm: Communicator) -> None:
         """An object that differs between ranks gets other names, so it is not compared with a run on one rank."""
         local = StateProbe()
         local.add_tree(name, tree)

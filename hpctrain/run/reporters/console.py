@@ -12,7 +12,7 @@ from hpctrain.base import formatting
 from hpctrain.base.printable import heading_and_rows, one_line, say
 from hpctrain.checkpoint.storage import Location
 from hpctrain.run.reporters.metric_curves import metric_text
-from hpctrain.run.reporters.reporter import EvaluationRecord, Reporter, RunInfo, StepRecord
+from hpctrain.run.reporters.reporter import UNDIVIDED, EvaluationRecord, Reporter, RunInfo, StepRecord
 from hpctrain.run_dir.restarts import describe_restarts
 from hpctrain.version import __version__
 
@@ -82,7 +82,9 @@ class Console(Reporter):
         self._table(results(summary, has_epochs=bool(self._info.epochs)))
         here = {**summary, "startup_seconds": self._info.startup_seconds}  # the summary may be that of an earlier start
         seconds = division(here, self._steps, self._evaluation_seconds, wall)
-        if seconds:
+        if self._info.is_adopted:
+            self._table([("parts of steps", UNDIVIDED)])
+        elif seconds:
             self.say("where the time went", "bold")
             self._table(shares(seconds))
         self._table([("run directory", str(self._info.run_dir))])
@@ -143,6 +145,8 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
     of_weights = " of the EMA weights" * ("ema" in summary)
     span = "the last epoch" if has_epochs else "all steps"  # a script may count only steps
     meanings = {"train": f"mean over {span}, while training", "test": f"last evaluation{of_weights}"}
+    if "trainer" in summary:
+        meanings["train"] = "last step"
     for label, text in metric_rows(summary.get("final", {}), 2):
         yield label, f"{text:<8}  ({meanings.get(label.split(' ')[0], 'last logged value')})"
     if best := summary.get("best"):
@@ -159,7 +163,7 @@ def results(summary: Mapping[str, Any], *, has_epochs: bool = True) -> Rows:
         each = f", {formatting.energy(energy['joules_per_sample'])} a sample" if energy["joules_per_sample"] else ""
         yield "energy", f"{formatting.energy(energy['joules'])}{each} ({energy['source']})"
     step = summary.get("step_seconds", {})
-    if "median" in step and "p90" in step:
+    if step.get("median") and "p90" in step:
         median, p90 = formatting.duration(step["median"]), formatting.duration(step["p90"])
         yield "step", f"{median} (median), nine in ten within {p90}"
     if summary.get("peak_rss_bytes"):

@@ -147,6 +147,8 @@ def _draw_time(axes: Axes, steps: Lines) -> None:
     axes.stackplot(x, parts, colors=[_PARTS[name] for name in names], linewidth=0)
     total = parts.sum(axis=0)
     axes.set_ylim(0, 1.25 * float(np.percentile(total, 95)) or None)  # one slow step must not flatten all others
+    if names == ["other"]:  # the steps of an unchanged script have no parts
+        return
     share = parts.sum(axis=1) / max(float(total.sum()), 1e-12)
     tops = np.cumsum(parts[:, -10:].mean(axis=1))
     middles = tops - parts[:, -10:].mean(axis=1) / 2

@@ -89,7 +89,8 @@ class Prometheus(MetricLines):
             status.add_metric([*here, word], word == self._status)
         yield status
         sent = CounterMetricFamily("hpctrain_bytes_sent", "Bytes that rank 0 has sent in collectives.", labels=names)
-        sent.add_metric(here, self._values.get("bytes_sent", 0.0))
+        if "seconds/other" not in self._values or "bytes_sent" in self._values:  # else its steps do not count them
+            sent.add_metric(here, self._values.get("bytes_sent", 0.0))
         yield sent
         seconds = GaugeMetricFamily(
             "hpctrain_step_seconds", "Seconds of a step of rank 0 by section.", labels=[*names, "section"]

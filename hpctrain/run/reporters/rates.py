@@ -83,7 +83,8 @@ class RecentSteps:
             parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
         else:
             parts.append(f"{formatting.rate(totals.steps / totals.seconds)} steps/s")
-        parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
+        if all("communication" in record.seconds for record in newest):
+            parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
         return "  ".join(parts)
 
     def _oldest_seconds(self) -> float:

@@ -9,6 +9,8 @@ from typing import Any
 
 from hpctrain.checkpoint.storage import Location
 
+UNDIVIDED = "not measured: the script computes and communicates by itself"
+
 
 @dataclass(frozen=True)
 class RunInfo:
@@ -40,6 +42,7 @@ class RunInfo:
     how_to_continue: str = ""  # of a script
     start: str = ""  # the decision, e.g. "resume: ..."
     checkpoints: str = ""  # e.g. "every 100 steps, in the background"
+    is_adopted: bool = False  # an unchanged script, whose own computation and communication are not seen
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,7 @@ class StepRecord:
     learning_rate: float
     samples: int  # in the global batch
     seconds: Mapping[str, float]  # compute, communication, optimizer, data, other; together the whole step
-    bytes_sent: int = 0  # by the same rank, since the start of the run
+    bytes_sent: int | None = 0  # by the same rank, since the start of the run; None if they are not seen
     more: Mapping[str, float] = field(default_factory=dict)  # means of other metrics over the global batch, by name
     has_loss: bool = True  # a script need not report one; `loss` is then NaN
     epsilon: float | None = None  # the privacy budget that is spent

@@ -41,7 +41,7 @@ class StepStatistics:
             self._first_seconds = of_step
         self._num_steps += 1
         self._all_seconds += of_step
-        self._newest.append([seconds[name] for name in SECTIONS])
+        self._newest.append([seconds.get(name, 0.0) for name in SECTIONS])
         for name, elapsed in seconds.items():
             self._section_seconds[name] += elapsed
         self._samples += samples

@@ -27,8 +27,11 @@ def caveats(found: Findings) -> Iterator[Caveat]:
     if not worlds:
         return
     if not found.has_samples:
+        reason = "The script does not use run.loader"
+        if found.study.own_communication:
+            reason = "The study was given neither --samples-per-rank nor --samples-per-step"
         yield Caveat(
-            "The script does not use run.loader, so its samples are not known. Speed-up and efficiency assume that "
+            f"{reason}, so its samples are not known. Speed-up and efficiency assume that "
             "the ranks divide the work of a step; they are too low if each rank adds samples of its own.",
             "The figures assume that a step does the same work at every size.",
         )
@@ -67,6 +70,11 @@ def caveats(found: Findings) -> Iterator[Caveat]:
         yield Caveat(
             f"{which} numbers rest on a single run, so their variation is unknown: add --repeats.",
             f"{which} times come from single runs.",
+        )
+    if found.study.own_communication:
+        yield Caveat(
+            "Only whole steps of the script were timed, so the shares of computation, communication and data are not "
+            "known. Samples a second are those of the median step."
         )
     for text in _far_forecast(found):
         yield Caveat(text, f"The forecast misses a measured size by more than {_FAR:.0%}, so it is only a rough guide.")

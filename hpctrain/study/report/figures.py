@@ -129,6 +129,8 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
         axes.set_ylabel(unit, color=QUIET, fontsize=9)
         yield drawn("cost", f"Node-hours until {found.study.target} was first reached.", figure, axes)
 
+    if found.study.own_communication:
+        return
     bars = {
         found.names[each.variant]: [Bar(f"{world.ranks:,}", world.parts) for world in each.worlds] for each in group
     }
@@ -140,7 +142,7 @@ def _of_mode(found: Findings, mode: Scaling) -> Iterator[Drawing]:
 def _comparison(found: Findings, mode: Scaling) -> Iterator[Drawing]:
     """Steps of all variants, side by side."""
     ranks, group = found.compared(mode)
-    if ranks and len(group) > 1:
+    if ranks and len(group) > 1 and not found.study.own_communication:
         bars = [Bar(found.names[series.variant], series.at(ranks).parts) for series in group]
         figure = charts.beside(f"A step with {formatting.count(ranks, 'rank')}, {mode.value} scaling", bars)
         caption = f"A step of each variant with {formatting.count(ranks, 'rank')}, mean over ranks."

@@ -142,6 +142,8 @@ def _files(found: Findings) -> Table:
     interval = min(filter(None, [use.every_steps * world.seconds.value, use.every_seconds]), default=0)
     every = formatting.duration(interval) if interval else "1 to 30 minutes"  # as checkpoint.automatic
     saves = f"A job writes a checkpoint every {every}, and reads one when it restarts."
+    if found.study.own_communication:
+        saves = "Files that the script writes itself are not counted."
     times_steps = world.training_steps / (world.runs[0].steps or 1) or 1.0
     rows = (
         row("read: the data set", use.data),
@@ -168,7 +170,7 @@ def _machine(found: Findings) -> Table:
         "node": found.node,
         "network interfaces": ", ".join(f"{name} {speed / 1000:g} Gbit/s" for name, speed in links.items()),
         "operating system": facts.get("platform"),
-        "communication": facts.get("mpi"),
+        "communication": found.study.own_communication or facts.get("mpi"),
         "launcher": facts.get("launcher"),
         "software": ", ".join(f"{name} {version}" for name, version in versions.items() if version),
         "energy counters": ", ".join(_SOURCES.get(name, name) for name in sorted(sources)) or "none could be read",

@@ -53,7 +53,10 @@ def _method(found: Findings) -> str:
     node = f" ({'per node: ' * (last.nodes > 1)}{found.node})" if found.node else ""
     facts = found.study.environment
     software = f"hpctrain {facts.get('hpctrain', '')}".strip()
-    software += f" and {facts['mpi']}" if "MPI" in str(facts.get("mpi")) else ""
+    if found.study.own_communication:
+        software += f" and {found.study.own_communication}"
+    elif "MPI" in str(facts.get("mpi")):
+        software += f" and {facts['mpi']}"
     repeats = {world.completed for each in found.headline for world in each.worlds}
     medians = f" Times are medians of {'at least ' * (len(repeats) > 1)}{min(repeats)} runs." * (min(repeats) > 1)
     return f"We measured the training of {found.study.name} on {where}{node}, using {software}.{medians}"

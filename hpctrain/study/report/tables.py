@@ -45,7 +45,8 @@ def of_mode(found: Findings, mode: Scaling) -> list[Table]:
         tables.append(Table(f"Measured{name}", _head("ranks", target), rows, lost if series.lost else ""))
         if all(world.training_steps and world.steps_per_epoch for world in series.worlds):
             tables.append(_costs(f"What training costs{name}", series))
-        tables.append(_breakdown(f"Where a step's time goes{name}", series))
+        if not found.study.own_communication:
+            tables.append(_breakdown(f"Where a step's time goes{name}", series))
         tables += _learned(
             found, f"What runs have learned{name}", "ranks", [(f"{each.ranks:,}", each) for each in series.worlds]
         )
@@ -169,7 +170,7 @@ def _measured(world: ScalingPoint, target: str) -> tuple[str, ...]:
         world.speedup.text(formatting.number),
         world.efficiency.text(formatting.percent),
         formatting.size(world.peak_rss_bytes),
-        formatting.binary_size(world.sent_bytes),
+        UNKNOWN if world.runs[0].is_adopted else formatting.binary_size(world.sent_bytes),
         if_known(world.energy("joules_per_sample"), lambda each: f"{formatting.energy(each)} ({world.energy_source})"),
         formatting.seconds(world.startup_seconds),
     )

@@ -31,7 +31,7 @@ Run a job on several numbers of ranks, and write a report of how it scales:
 
   python -m hpctrain.study jobs/digits_cnn.toml --ranks 1,2,4 --steps 200 --out studies/digits
 
-A script with hpctrain.Run or hpctrain.fit comes last, after --, with its own arguments:
+A script, also an unchanged one for torchrun, comes last, after --, with its own arguments:
 
   python -m hpctrain.study --ranks 1,2,4 --steps 50 -- rain.py --lr 3e-4
 
@@ -94,6 +94,8 @@ def parse(arguments: Sequence[str]) -> NewStudy | ExistingStudy:
         raise InputError("--launcher is for runs started here: with --submit the site profile (--site) sets it")
     if given.launcher and "{ranks}" not in given.launcher:
         raise InputError(f'--launcher "{given.launcher}": write {{ranks}} where the number of ranks goes')
+    if (given.samples_per_rank or given.samples_per_step) and not (script and script.is_adopted):
+        raise InputError("--samples-per-rank and --samples-per-step are for a script that does not import hpctrain")
     asked = _asked(given, arguments, script)
     if not (given.launcher or given.submit):
         check_count(max(asked.ranks), RANKS_OF_A_NODE, "ranks on this machine (--ranks without --launcher or --submit)")
@@ -123,6 +125,8 @@ def _asked(given: argparse.Namespace, arguments: Sequence[str], script: UserScri
         forecast=ForecastOptions(tuple(dict.fromkeys(map(Scaling, given.forecast))), _link(given.link)),
         command=f"{_PROGRAM} {shell_line(arguments)}",
         script=script,
+        samples_per_rank=given.samples_per_rank or 0,
+        samples_per_step=given.samples_per_step or 0,
     )
 
 
@@ -158,6 +162,9 @@ def _new_parser() -> Parser:
     what.add_argument("--forecast", action="append", default=[], choices=[mode.value for mode in Scaling])
     what.add_argument("--link", default="", help="link between nodes for --forecast: hdr200, or 2us,24GB/s")
     what.add_argument("--dry-run", action="store_true", help="print the planned runs, and exit")
+    samples = parser.add_argument_group("samples in a step of an unchanged script").add_mutually_exclusive_group()
+    samples.add_argument("--samples-per-rank", type=positive, metavar="N", help="on each rank (default: counted)")
+    samples.add_argument("--samples-per-step", type=positive, metavar="N", help="on all ranks together")
     where = parser.add_argument_group("launcher")
     where.add_argument("--launcher", default="", metavar="LINE", help='e.g. "srun --mpi=pmix -N {nodes} -n {ranks}"')
     where.add_argument("--ranks-per-node", type=positive, metavar="N", help="for runs on more than one node")

@@ -18,6 +18,7 @@ from hpctrain.study.fit import Fit, fit
 from hpctrain.study.forecast import Forecast, Scaling, forecast, world_sizes
 from hpctrain.study.measurement import Measurement
 from hpctrain.study.results import FileCount, StorageUse, Study
+from hpctrain.study.runs.adopted_runs import communication_of, notes_on_adopted
 from hpctrain.study.runs.file_sizes import count_data, count_files, total_bytes
 from hpctrain.study.runs.finished import FinishedRun, merged
 from hpctrain.study.runs.options import ForecastOptions
@@ -101,10 +102,12 @@ def collect(plan: StudyPlan, out: Path, asked: ForecastOptions | None = None, da
         runs=tuple(runs),
         environment=measured.finished[-1][1].environment if measured.finished else {},
         storage=lambda run: storage(run.directory),
+        own_communication=communication_of(measured.finished[-1][1]) if measured.finished else "",
         fits=fits,
         forecasts=forecasts,
         link=_link_in_words(asked.link) if forecasts else "",
         notes=(
+            *notes_on_adopted(plan, [*finished.values()]),
             *of_script,
             *measured.notes,
             *refused,

@@ -20,6 +20,7 @@ from hpctrain.launch.slurm.resources import this_python
 from hpctrain.run_dir.trust import check_writers
 from hpctrain.security.access import Access
 from hpctrain.study.results import StudyRun
+from hpctrain.study.runs.adopted_runs import OPENING
 from hpctrain.study.runs.arguments import ExistingStudy, NewStudy
 from hpctrain.study.runs.collect import collect
 from hpctrain.study.runs.continuation import as_it_is_here, continued
@@ -102,6 +103,8 @@ def _check_script(asked: StudyOptions, *, has_this_python: bool) -> None:
         asked.script.check(has_this_python=has_this_python)
         if warning := asked.script.warning():
             say(f"hpctrain: {warning}", file=sys.stderr)
+        if asked.script.is_adopted:
+            say(f"hpctrain: {OPENING}", file=sys.stderr)
 
 
 def ask_old(old: ExistingStudy, start: Launch = launch) -> int:

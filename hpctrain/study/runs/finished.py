@@ -53,6 +53,11 @@ class FinishedRun:
         """Whether it is a script with `Run`: `job` then has defaults in most sections, which say nothing."""
         return bool(self._record.script)
 
+    @property
+    def trainer(self) -> str:
+        """The library that trains an unchanged script, "torch" if it has its own loop; empty for other runs."""
+        return str(self.summary.get("trainer", ""))
+
     @cached_property
     def _record(self) -> JobRecord:
         return read_record(self.run_dir.job)
@@ -141,6 +146,8 @@ class FinishedRun:
         Raises SettingsError for a strategy or a mesh that the cost model does not cover, and DataError if the run
         recorded no steps, or had ranks without work.
         """
+        if self.trainer:
+            raise SettingsError("forecasts need the parts of a step, which are not measured in an unchanged script")
         if self.is_own_loop:
             raise SettingsError("the cost model needs the settings of a job, which a script with hpctrain.Run lacks")
         timed = self._timed()

@@ -75,7 +75,7 @@ def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
 def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, ranks: int) -> str:
     local = [] if launcher else local_arguments(ranks)
     variable = shell_line([f"{SETTINGS}={shlex.join(settings)}"])
-    command = f"env {variable} {plan.python} {shell_line([*local, *plan.script])}"
+    command = f"env {variable} {plan.python} {shell_line([*local, *(plan.rank_words or plan.script)])}"
     if launcher and needs_shell(plan.script):
         command = shell_line(in_shell(command))
     return f"{launcher} {command}".lstrip()

@@ -71,6 +71,7 @@ class StudyOptions:
         forecast: options of the forecasts.
         command: the command line of the study.
         script: in place of a job.
+        samples_per_rank, samples_per_step: in a step of an unchanged script, on a rank or on all; 0: as measured.
     """
 
     job: str
@@ -87,6 +88,8 @@ class StudyOptions:
     forecast: ForecastOptions = ForecastOptions()
     command: str = ""
     script: UserScript | None = None
+    samples_per_rank: int = 0
+    samples_per_step: int = 0
 
     def load_job(self, more: Settings = ()) -> Job:
         """The job with `more` settings; of a script only those that are given. Raises SettingsError."""

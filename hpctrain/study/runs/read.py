@@ -10,11 +10,13 @@ from hpctrain.base.whole_file import read_json_object
 from hpctrain.errors import HpctrainError
 from hpctrain.run.summary import steady_rate
 from hpctrain.study.results import Status, StudyRun
+from hpctrain.study.runs.adopted_runs import FEWEST_STEPS, adopted_columns, too_few_steps
 from hpctrain.study.runs.finished import FinishedRun
 from hpctrain.study.runs.launch import command_of, has_ended, has_succeeded, last_words
 from hpctrain.study.runs.script_runs import NO_RUN
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 from hpctrain.study.runs.target import Target, read_lines
+from hpctrain.study.scaling import PARTS
 
 _SECONDS_OF_AN_HOUR = 3600
 _TORN = (HpctrainError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError)
@@ -38,6 +40,8 @@ def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, Fi
     status, error = _status(summary, planned, out)
     if plan.script and not planned.run_dir(out).path.exists() and has_succeeded(planned.log(out)):
         error = NO_RUN
+    elif "trainer" in summary and status == "completed" and summary.get("steps", 0) < FEWEST_STEPS:
+        status, error = "failed", too_few_steps(summary.get("steps", 0))
     elif plan.script and status == "completed" and summary.get("steps") == 0:
         status, error = "failed", "the script has made no step: call run.step() at the end of each"
     finished = FinishedRun(planned.run_dir(out), summary)
@@ -106,10 +110,10 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "train_seconds": summary["train_seconds"],
         "step_seconds": _number(finished.step_seconds()),
         "step_seconds_p90": _number(summary["step_seconds"]["p90"]),
-        **{name: parts[name] for name in ("compute", "communication", "waiting", "optimizer", "data", "other")},
+        **{name: parts[name] for name in PARTS if not finished.trainer},
         "samples_per_second": _number(summary["samples_per_second"]) and steady_rate(summary),
         "peak_rss_bytes": max(summary["peak_rss_bytes"]),
-        "bytes_sent": max(summary["bytes_sent"]),
+        "bytes_sent": None if finished.trainer else max(summary["bytes_sent"]),
         "seconds_to_target": seconds,
         "node_hours_to_target": None if seconds is None else seconds * nodes / _SECONDS_OF_AN_HOUR,
         "steps_per_epoch": steps_per_epoch,
@@ -118,6 +122,7 @@ def _row(plan: StudyPlan, planned: PlannedRun, finished: FinishedRun) -> dict[st
         "gpus": finished.gpus,
         "final": summary["final"],
         **_usage(finished),
+        **(adopted_columns(plan, finished) if finished.trainer else {}),
     }
 
 

@@ -18,9 +18,10 @@ from hpctrain.run_dir.run_dir import RunDir
 from hpctrain.study.forecast import Scaling
 from hpctrain.study.report.exports import as_csv
 from hpctrain.study.results import StudyRun
+from hpctrain.study.runs.adopted_runs import NO_SAMPLES, notes_on_adopted, too_few_steps
 from hpctrain.study.runs.launch import command_of
 from hpctrain.study.runs.read import finished_run, read_run
-from hpctrain.study.runs.script_runs import NO_RUN, with_measured_mode
+from hpctrain.study.runs.script_runs import NO_RUN, mode_in_words, with_measured_mode
 from hpctrain.study.runs.slurm_energy import add_slurm_energy
 from hpctrain.study.runs.study_plan import PlannedRun, StudyPlan
 
@@ -36,7 +37,7 @@ def run_missing(
     """Run all runs that have not completed, and update results.csv after each; return all rows, in the plan's order.
 
     A failed run starts again in an empty run directory. With `ranks` only worlds of those sizes run.
-    Raises HpctrainError if the table cannot be written, and InputError for a script that opens no run.
+    Raises HpctrainError if the table cannot be written, and InputError for a script that cannot be measured.
     """
     rows = {planned.directory: read_run(plan, planned, out) for planned in plan.runs}
     asked = [planned for planned in plan.in_turns() if not ranks or planned.ranks in ranks]
@@ -44,16 +45,29 @@ def run_missing(
     if len(missing) < len(asked):
         say(f"{len(asked) - len(missing)} of {len(asked)} runs are there")
     _write_table(_as_measured(plan, rows.values()), out)
+    _check_samples(rows.values())
     for number, planned in enumerate(missing, 1):
         start = time.monotonic()
         run = rows[planned.directory] = _run(plan, planned, out, launch)
         _write_table(_as_measured(plan, rows.values()), out)
-        if run.error == NO_RUN:  # each further run would be its whole training again
-            raise InputError(f"{NO_RUN}; its output is in {planned.log(out)}")
-        say(f"[{number}/{len(missing)}] {planned}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
+        if run.error in (NO_RUN, too_few_steps(0)):  # each further run would be its whole training again
+            raise InputError(f"{run.error}; its output is in {planned.log(out)}")
+        title = str(planned)
+        if plan.rank_words:  # its mode is not known yet
+            title = title.replace(f", {planned.mode.value},", ",", 1)
+        say(f"[{number}/{len(missing)}] {title}: {_how_it_went(run)}, {time.monotonic() - start:.1f} s")
+        _check_samples([run])
     add_slurm_energy(filter(None, (finished_run(plan, planned, out) for planned in missing)))
     _write_table(runs := read_all(plan, out), out)
+    if any(run.is_adopted for run in runs):
+        finished = [*filter(None, (finished_run(plan, planned, out) for planned in plan.runs))]
+        say("\n".join([*notes_on_adopted(plan, finished), mode_in_words(runs)]))
     return runs
+
+
+def _check_samples(runs: Iterable[StudyRun]) -> None:
+    if any(run.is_adopted and not run.batch_size for run in runs):
+        raise InputError(NO_SAMPLES)
 
 
 def read_all(plan: StudyPlan, out: Path) -> list[StudyRun]:
@@ -90,7 +104,10 @@ def _clear(run_dir: RunDir, out: Path) -> None:
 def _how_it_went(run: StudyRun) -> str:
     if run.step_seconds is None:
         return f"{run.status}: {run.error}" if run.error else run.status
-    return f"{run.status}, {1e3 * run.step_seconds:.4g} ms a step"
+    text = f"{run.status}, {1e3 * run.step_seconds:.4g} ms a step"
+    if run.is_adopted and run.batch_size:
+        text += f", {run.steps:,} steps of {run.batch_size:,} samples"
+    return text
 
 
 def _write_table(runs: Iterable[StudyRun], out: Path) -> None:

@@ -34,8 +34,9 @@ from hpctrain.study.runs.options import ForecastOptions, StudyOptions
 from hpctrain.study.runs.target import Target
 from hpctrain.study.runs.variants import Settings, folder_of, name_of
 
-FORMAT = 2
-"""Format 2 adds `script`. The plan of a job has format 1, which every release reads."""
+FORMAT = 3
+"""A plan has the lowest format that holds it: that of a job has format 1, which every release reads."""
+_SINCE_FORMAT = {"script": 2, "rank_words": 3, "samples_per_rank": 3, "samples_per_step": 3}
 _NO_AUTOMATIC_SAVES = "checkpoint.automatic=false"  # their thread would slow the steps that are timed
 _COUNT_FLOPS = "run.count_flops=true"
 
@@ -86,6 +87,8 @@ class StudyPlan:
         folder: the working directory, which paths of the job are relative to.
         runs: in the order of variant, mode, ranks, repeat.
         script: the arguments of Python that run a user's script; empty for a job.
+        rank_words: those that a rank gets in their place, for an unchanged script; else empty.
+        samples_per_rank, samples_per_step: as in `StudyOptions`.
     """
 
     name: str
@@ -99,6 +102,9 @@ class StudyPlan:
     command: str
     runs: tuple[PlannedRun, ...]
     script: tuple[str, ...] = ()
+    rank_words: tuple[str, ...] = ()
+    samples_per_rank: int = 0
+    samples_per_step: int = 0
 
     def in_turns(self) -> list[PlannedRun]:
         """The order of execution: all runs once, then again, so that other load on the machine affects all alike."""
@@ -137,6 +143,9 @@ def make_plan(asked: StudyOptions, launcher: str, python: str, each_run: Setting
         command=asked.command,
         runs=runs,
         script=asked.script.words if asked.script else (),
+        rank_words=asked.script.rank_words if asked.script and asked.script.is_adopted else (),
+        samples_per_rank=asked.samples_per_rank,
+        samples_per_step=asked.samples_per_step,
     )
 
 
@@ -174,7 +183,9 @@ def _runs_of_script(asked: StudyOptions, variant: Settings, each_run: Settings) 
     assert asked.script
     job, is_own_loop = asked.load_job(variant), asked.script.is_own_loop
     _check(job, asked)
-    if Scaling.WEAK in asked.modes and not job.training.batch_per_rank:
+    if asked.script.is_adopted and not job.training.batch_per_rank:
+        asked = replace(asked, modes=asked.modes[:1])  # a second mode would make the same runs
+    elif Scaling.WEAK in asked.modes and not job.training.batch_per_rank:
         raise SettingsError(
             "--mode weak cannot set the batch of a script with hpctrain.Run: omit it. If the script multiplies its "
             "batch by run.world.size, the report shows weak scaling"
@@ -263,20 +274,22 @@ def keep_plan(plan: StudyPlan, out: Path) -> None:
     """Write it into the study's directory. Raises HpctrainError where it cannot be written."""
     runs = [{**asdict(run), "mode": run.mode.value} for run in plan.runs]
     asked = {**asdict(plan.forecast), "modes": [mode.value for mode in plan.forecast.modes]}
-    content = {"format": FORMAT if plan.script else 1, **asdict(plan), "forecast": asked, "runs": runs}
-    write_json(out / STUDY, {key: value for key, value in content.items() if key != "script" or plan.script})
+    version = max((since for name, since in _SINCE_FORMAT.items() if getattr(plan, name)), default=1)
+    content = {"format": version, **asdict(plan), "forecast": asked, "runs": runs}
+    write_json(out / STUDY, {key: value for key, value in content.items() if _SINCE_FORMAT.get(key, 1) <= version})
 
 
 def read_plan(out: Path) -> StudyPlan:
     """The plan of the study in a directory. Raises DataError if there is none or it cannot be read."""
     try:
         content: dict[str, Any] = json.loads((out / STUDY).read_text(encoding="utf-8"))
-        if (version := content.pop("format")) not in (1, FORMAT):
+        if (version := content.pop("format")) not in (1, 2, FORMAT):
             raise DataError(
                 f"{out / STUDY} has format {version!r}, but this version of hpctrain reads formats up to {FORMAT}: "
                 "install a newer one"
             )
         asked, runs, script = content.pop("forecast"), content.pop("runs"), content.pop("script", ())
+        content["rank_words"] = tuple(content.get("rank_words", ()))
         modes = tuple(Scaling(mode) for mode in asked.pop("modes"))
         return StudyPlan(
             **content,

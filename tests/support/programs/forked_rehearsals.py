@@ -50,7 +50,7 @@ class ForkedLaunch:
         return self.poll()
 
 
-modules = ["torch", "torch._dynamo", "hpctrain.train.run", "hpctrain.parallel.distribute"]
+modules = ["torch", "torch._dynamo", "hpctrain.train.run", "hpctrain.parallel.distribute", *sys.argv[2:]]
 assert preload_for_fork(modules, 2, threads=1)
 launches.start_process = ForkedLaunch
 for number in count():

@@ -290,7 +290,7 @@ def test_the_real_run_is_not_touched(rehearse, launch, tmp_path):
 
 
 def test_a_script_without_a_run_is_refused(rehearse, tmp_path):
-    (tmp_path / "idle.py").write_text("print('nothing')")
+    (tmp_path / "idle.py").write_text("import hpctrain")
     code, report = rehearse("--", "idle.py")
     assert code == 2
     assert "has ended without opening a hpctrain.Run" in report

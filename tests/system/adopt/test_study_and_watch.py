@@ -1,0 +1,65 @@
+"""`study` and `watch` for an unchanged script with its own loop."""
+
+import csv
+import json
+import signal
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SECONDS = 400
+# The ranks divide four batches of six samples, without a DataLoader.
+LOOP = """
+import os, time, torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.compile(torch.nn.Linear(3, 1), backend="eager"))
+optimizer = torch.optim.Adam(model.parameters())
+if os.path.exists("last.pt"):
+    optimizer.load_state_dict(torch.load("last.pt"))
+for step in range(10_000):
+    for _ in range(4 // int(os.environ["WORLD_SIZE"])):
+        model(torch.ones(6, 3)).sum().backward()
+        time.sleep(0.02)
+    optimizer.step()
+    print("iteration", step)
+    if step == 4 and os.environ["RANK"] == "0":
+        torch.save(optimizer.state_dict(), "last.pt")
+"""
+
+
+def test_a_study_finds_the_samples_and_attributes_no_time(launch, tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    line = "hpctrain study --ranks 1,2 --repeats 1 --steps 12 --mode weak --out out -- loop.py"
+    done = launch(*line.split(), cwd=tmp_path, timeout=SECONDS)
+    assert done.returncode == 0
+    assert "24 on 1 rank (4 forward passes on a rank) and 24 on 2 ranks (2 forward" in done.stdout
+    assert "In 1 run the script resumed" in done.stdout
+    rows = csv.DictReader((tmp_path / "out/results.csv").read_text().splitlines())
+    names = ("mode", "steps", "compute", "communication", "bytes_sent")
+    assert [[row[name] for name in names] for row in rows] == [["strong", "12", "", "", ""]] * 2
+    assert "a global batch of 24 samples" in (tmp_path / "out/tables/scaling-strong.tex").read_text()
+    assert not [*tmp_path.glob("out/figures/breakdown*")]
+    assert "parts of steps not measured" in (tmp_path / "out/logs/weak-2-ranks-1.log").read_text()
+
+
+def test_watch_follows_a_script_through_stops(start, launch, tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    line = "hpctrain supervise --ranks 2 run.dir=run run.resume=auto run.log_every=7 -- loop.py"
+
+    def watch():
+        return launch("hpctrain", "watch", "--once", "run", cwd=tmp_path, timeout=SECONDS).stdout
+
+    def start_and_stop():
+        running = start(*line.split(), cwd=tmp_path)
+        running.wait_until(lambda: "iteration 9" in running.stdout(), "the 10th step", SECONDS)
+        screen = watch()
+        assert "loop  running" in screen
+        assert "not measured" in screen
+        assert not any(word in screen for word in ("0%", "nan", "samples/s", "has sent"))
+        running.process.send_signal(signal.SIGUSR1)
+        assert running.finish(SECONDS).returncode == 75
+        assert f"preempted  step {json.loads((tmp_path / 'run/summary.json').read_text())['steps']:,}" in watch()
+
+    start_and_stop()
+    start_and_stop()

@@ -1,0 +1,118 @@
+"""Studies of unchanged scripts, with a launcher that writes what such a script would have left."""
+
+import json
+import shlex
+import signal
+from pathlib import Path
+
+import pytest
+from made_runs import write_run
+
+from hpctrain.errors import InputError
+from hpctrain.job.record import script_record
+from hpctrain.job.run_settings import script_settings
+from hpctrain.study.report import write
+from hpctrain.study.report.findings import Findings
+from hpctrain.study.report.proposal import paragraph
+from hpctrain.study.report.tables import of_mode
+from hpctrain.study.runs import commands
+from hpctrain.study.runs.arguments import parse
+from hpctrain.study.runs.collect import collect
+from hpctrain.study.runs.launch import command_of, launch
+from hpctrain.study.runs.study_plan import read_plan
+
+OUT = Path("out")
+FORMAT_3 = """{"format": 3, "name": "rain", "job": "", "ranks_per_node": 0, "launcher": "", "python": "python",
+"folder": ".", "target": "", "forecast": {"modes": [], "link": "", "ranks_per_node": 0, "largest": 65536},
+"command": "", "script": ["rain.py"], "rank_words": ["-m", "hpctrain.adopt", "rain.py"], "samples_per_rank": 8,
+"samples_per_step": 0, "runs": [{"variant": "", "mode": "strong", "ranks": 2, "nodes": 1, "repeat": 0, "batch_size": 0,
+"settings": [], "directory": "runs/strong-2-ranks-1", "max_steps": 0}]}"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(write, "write_report", lambda study, out: None)
+    monkeypatch.setattr(signal, "signal", lambda number, handler: None)
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+
+
+def study(options="", batches=(8, 16), **facts):
+    """A step takes 0.1 s on one rank and 0.125 s on two."""
+
+    def start(command, log):
+        _, _, ranks, _, variable, *_ = shlex.split(command)
+        settings = shlex.split(variable.removeprefix("HPCTRAIN_SETTINGS="))
+        given = script_settings(settings)
+        summary = write_run(settings, int(ranks))
+        summary |= {"trainer": "torch", "backend": "gloo", "earlier_steps": 0, "bytes_sent": []}
+        summary |= {"batch_size": batches[int(ranks) - 1], **facts}
+        summary["step_seconds"]["median"] = 0.1 if ranks == "1" else 0.125
+        Path(given.run.dir, "job.json").write_text(json.dumps(script_record(given.tables(), ["train.py"])))
+        Path(given.run.dir, "summary.json").write_text(json.dumps(summary))
+        return launch("true", log)
+
+    line = f"--ranks 1,2 --repeats 1 --steps 40 --launcher 'mpirun -n {{ranks}}' --out out {options} -- train.py"
+    commands.run_new(parse(shlex.split(line)), start)
+    return Findings.of(collect(read_plan(OUT), OUT))
+
+
+@pytest.mark.parametrize(
+    ("options", "batches", "mode", "efficiency"),
+    [
+        ("", (8, 16), "weak", 0.8),
+        ("--mode strong --mode weak", (8, 15), "weak", 0.75),
+        ("--mode weak", (8, 8), "strong", 0.4),
+        ("--samples-per-step 5", (8, 16), "strong", 0.4),
+    ],
+)
+def test_the_samples_decide_on_the_mode(options, batches, mode, efficiency):
+    (series,) = study(options, batches).series
+    assert (series.mode.value, series.at(2).completed) == (mode, 1)
+    assert series.at(2).efficiency.value == pytest.approx(efficiency)
+
+
+def test_no_time_is_attributed():
+    findings = study()
+    measured, *others = of_mode(findings, findings.modes[0])
+    assert measured.rows[1][measured.head.index("sent per step")] == "not known"
+    assert "Where a step's time goes" not in [table.title for table in others]
+    assert "torch.distributed (gloo)" in paragraph(findings)
+    assert "largest loss" not in paragraph(findings)
+    assert not findings.study.fits
+
+
+def test_unknown_samples_are_asked_for_after_one_run_which_is_kept(capsys):
+    for _ in range(2):
+        with pytest.raises(InputError, match="--samples-per-rank N"):
+            study(batches=(0, 0))
+    findings = study("--samples-per-rank 5", (0, 0))
+    assert "1 of 2 runs are there" in capsys.readouterr().out
+    assert [run.samples_per_second for run in findings.study.runs] == [50, 80]
+
+
+@pytest.mark.parametrize(
+    ("facts", "message"),
+    [
+        ({"steps": 9}, "ended before --steps, after as few as 9"),
+        ({"steps": 2}, "failed: the script has ended after 2 steps"),
+        ({"earlier_steps": 40}, "resumed from its own files"),
+        ({"backend": ""}, "the speed-up means nothing"),
+    ],
+)
+def test_what_is_unusual_is_said(capsys, facts, message):
+    study(**facts)
+    assert message in capsys.readouterr().out
+
+
+def test_a_script_without_steps_is_started_once():
+    with pytest.raises(InputError, match="starts from scratch"):
+        study(steps=0)
+    assert len([*(OUT / "logs").iterdir()]) == 1
+
+
+def test_a_plan_of_format_3():
+    Path("study.json").write_text(FORMAT_3)
+    plan = read_plan(Path())
+    assert plan.samples_per_rank == 8
+    assert command_of(plan, plan.runs[0], OUT).endswith("hpctrain.local -n 2 -m hpctrain.adopt rain.py")
