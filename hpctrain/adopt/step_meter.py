@@ -82,6 +82,7 @@ class StepMeter:
             "batch_size": self._batch_size or counted,
             "backend": self._backend,
             "earlier_steps": self.earlier_steps,
+            "timed_steps": self._num_steps,
             "breakdown_seconds": {},
             "bytes_sent": [],
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -25,6 +26,7 @@ from hpctrain.study.runs.variants import Settings
 _SECONDS_TO_STOP = 30.0  # time from the request to stop until the run is killed; meanwhile it writes a checkpoint
 _END = "--- exit code "
 _OURS = "hpctrain: "  # launchers print a lot after the cause
+_SIZE = re.compile(r"(?<!\$)\{(ranks|nodes|ranks_per_node)\}")  # ${nodes} is an interpolation of Hydra
 
 
 def find_launcher(python: Path = Path(sys.executable)) -> str:
@@ -64,18 +66,19 @@ def command_of(plan: StudyPlan, planned: PlannedRun, out: Path) -> str:
     """A run as one line of shell, to be started in the plan's folder."""
     launcher = plan.launcher.replace("{ranks}", str(planned.ranks)).replace("{nodes}", str(planned.nodes))
     if plan.script:
-        return _command_of_script(
-            plan, launcher, (*planned.settings, f"run.dir={out / planned.directory}"), planned.ranks
-        )
+        return _command_of_script(plan, launcher, (*planned.settings, f"run.dir={out / planned.directory}"), planned)
     job = [plan.job] if plan.job else []
     training = ["-m", "hpctrain.train", *job, *planned.settings, f"run.dir={out / planned.directory}"]
     return " ".join(filter(None, [launcher, plan.python, shell_line(training)]))
 
 
-def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, ranks: int) -> str:
-    local = [] if launcher else local_arguments(ranks)
+def _command_of_script(plan: StudyPlan, launcher: str, settings: Settings, planned: PlannedRun) -> str:
+    # Lightning must be told its devices and nodes, which differ from run to run.
+    sizes = {"ranks": planned.ranks, "nodes": planned.nodes, "ranks_per_node": planned.ranks // planned.nodes}
+    words = [_SIZE.sub(lambda match: str(sizes[match[1]]), word) for word in plan.rank_words] or plan.script
+    local = [] if launcher else local_arguments(planned.ranks)
     variable = shell_line([f"{SETTINGS}={shlex.join(settings)}"])
-    command = f"env {variable} {plan.python} {shell_line([*local, *(plan.rank_words or plan.script)])}"
+    command = f"env {variable} {plan.python} {shell_line([*local, *words])}"
     if launcher and needs_shell(plan.script):
         command = shell_line(in_shell(command))
     return f"{launcher} {command}".lstrip()

@@ -40,8 +40,8 @@ def _read(plan: StudyPlan, planned: PlannedRun, out: Path) -> tuple[StudyRun, Fi
     status, error = _status(summary, planned, out)
     if plan.script and not planned.run_dir(out).path.exists() and has_succeeded(planned.log(out)):
         error = NO_RUN
-    elif "trainer" in summary and status == "completed" and summary.get("steps", 0) < FEWEST_STEPS:
-        status, error = "failed", too_few_steps(summary.get("steps", 0))
+    elif status == "completed" and summary.get("timed_steps", FEWEST_STEPS) < FEWEST_STEPS:
+        status, error = "failed", too_few_steps(summary["timed_steps"])
     elif plan.script and status == "completed" and summary.get("steps") == 0:
         status, error = "failed", "the script has made no step: call run.step() at the end of each"
     finished = FinishedRun(planned.run_dir(out), summary)

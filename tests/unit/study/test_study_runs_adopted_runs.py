@@ -95,7 +95,7 @@ def test_unknown_samples_are_asked_for_after_one_run_which_is_kept(capsys):
     ("facts", "message"),
     [
         ({"steps": 9}, "ended before --steps, after as few as 9"),
-        ({"steps": 2}, "failed: the script has ended after 2 steps"),
+        ({"timed_steps": 2}, "failed: the script has ended after 2 steps"),
         ({"earlier_steps": 40}, "resumed from its own files"),
         ({"backend": ""}, "the speed-up means nothing"),
     ],
@@ -107,8 +107,14 @@ def test_what_is_unusual_is_said(capsys, facts, message):
 
 def test_a_script_without_steps_is_started_once():
     with pytest.raises(InputError, match="starts from scratch"):
-        study(steps=0)
+        study(steps=0, timed_steps=0)
     assert len([*(OUT / "logs").iterdir()]) == 1
+
+
+def test_arguments_get_the_size_of_their_run(capsys):
+    line = "--ranks 6 --ranks-per-node 3 --launcher start{ranks} --dry-run -- train.py {nodes}x{ranks_per_node}={ranks}"
+    commands.run_new(parse([*line.split(), "a=${nodes}"]))
+    assert "train.py 2x3=6 'a=${nodes}'\n" in capsys.readouterr().out
 
 
 def test_a_plan_of_format_3():
