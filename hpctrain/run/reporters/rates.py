@@ -83,7 +83,7 @@ class RecentSteps:
             parts.append(f"{formatting.rate(totals.samples_per_second())} samples/s")
         else:
             parts.append(f"{formatting.rate(totals.steps / totals.seconds)} steps/s")
-        if all("communication" in record.seconds for record in newest):
+        if all(record.bytes_sent is not None for record in newest):  # else the communication is not seen
             parts.append(f"communication {formatting.percent(self.totals.share('communication'), 0)}")
         return "  ".join(parts)
 

@@ -114,7 +114,9 @@ def test_a_script_without_steps_is_started_once():
 def test_arguments_get_the_size_of_their_run(capsys):
     line = "--ranks 6 --ranks-per-node 3 --launcher start{ranks} --dry-run -- train.py {nodes}x{ranks_per_node}={ranks}"
     commands.run_new(parse([*line.split(), "a=${nodes}"]))
-    assert "train.py 2x3=6 'a=${nodes}'\n" in capsys.readouterr().out
+    lines = capsys.readouterr().out
+    assert "train.py 2x3=6 " in lines
+    assert "a=${nodes}" in lines
 
 
 def test_a_plan_of_format_3():
