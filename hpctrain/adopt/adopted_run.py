@@ -17,6 +17,7 @@ import numpy as np
 
 from hpctrain.adopt.signals import SharedStopRequest
 from hpctrain.adopt.stack_watch import StackWatch
+from hpctrain.adopt.step_meter import StepMeter
 from hpctrain.base.formatting import listed
 from hpctrain.base.whole_file import write_json
 from hpctrain.errors import CommunicationError, Preempted, SettingsError
@@ -49,7 +50,7 @@ class AdoptedRun(Run):
         super().__init__(name, "run.progress=none")  # the script shows its own
         self.stop_request = SharedStopRequest()
         self.metric_objects.is_wanted = False
-        self.trainer = ""
+        self.meter = StepMeter(self)
         self._epoch = 0
 
     def _open_budget(self) -> None:
@@ -74,12 +75,14 @@ class AdoptedRun(Run):
         if self.info:
             return
         self.startup.end("model")
-        torch = sys.modules.get("torch")
-        has_gpu = torch and torch.cuda.is_initialized()
+        self.meter.find_hardware()
+        if gpu := self.meter.gpu:
+            self.reports.gpu = gpu
+            self.reports.usage.add_gpu(gpu.identity())
         info = RunInfo(
             name=self.name,
             run_dir=self.dir,
-            device=torch.cuda.get_device_name() if torch and has_gpu else "cpu",
+            device=self.meter.device,
             model=", ".join(filter(None, [model, f"{num_weights:,} weights" if num_weights else ""])),
             num_weights=num_weights,
             data="",
@@ -111,8 +114,8 @@ class AdoptedRun(Run):
             {"learning_rate": nan, **values},
             epoch=epoch,
             samples=samples,
-            local_samples=0 if self.world.rank else samples,
-            seconds=self.timer.end_step(),
+            local_samples=sum(self.meter.passes) or (0 if self.world.rank else samples),
+            seconds=self.meter.end_step(samples),
         )
         self.step_end.finish_step(record, must_save=False, may_save=False, is_last=False)
 
@@ -146,7 +149,7 @@ class AdoptedRun(Run):
     @property
     def is_ending(self) -> bool:
         """Whether `save_or_stop` would end the script: on request, or at the step limit."""
-        return self.step_end.is_stopping or 0 < self.settings.max_steps <= self.num_steps
+        return self.step_end.is_stopping or self.wants_end or 0 < self.settings.max_steps <= self.num_steps
 
     @property
     def is_save_due(self) -> bool:
@@ -195,7 +198,7 @@ class AdoptedRun(Run):
         if not all(self.world.comm.gather_objects(self._transaction.is_pending)):
             self._transaction.commit(self)  # on ranks that have made no step
         self.begin_training()
-        facts = {"epochs": self._epoch, "strategy": "", "trainer": self.trainer or "torch"}
+        facts = {"epochs": self._epoch, "strategy": "", "trainer": self.trainer or "torch", **self.meter.summary()}
         self.reports.end("preempted" if is_stopped else "completed", facts)
 
     def stop_if_unheard(self) -> None:
@@ -207,6 +210,8 @@ class AdoptedRun(Run):
         if not self._transaction.is_pending:
             summary = {"status": "preempted", "steps": self.num_steps, "strategy": "", "trainer": "torch"}
             summary.update(world_size=self.world.size, num_nodes=self.world.num_nodes)
+            if self.info:  # by this `watch` tells it from the summary of an earlier start
+                summary["startup_seconds"] = self.info.startup_seconds
             write_json(self.run_dir.summary, summary)
         elif self.supervised:
             self.supervised.ended_unchanged("preempted")

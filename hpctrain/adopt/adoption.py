@@ -36,6 +36,7 @@ from hpctrain.torch_support import patches
 _ADAPTERS: dict[str, str] = {
     "lightning.pytorch": "hpctrain.adopt.lightning_adapter",
     "pytorch_lightning": "hpctrain.adopt.lightning_adapter",
+    "transformers.trainer": "hpctrain.adopt.transformers_trainer",
 }
 
 

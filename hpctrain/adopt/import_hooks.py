@@ -52,4 +52,4 @@ class _HookLoader:
         assert module.__spec__
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        self._hook(module)
+        self._hook(sys.modules[module.__name__])  # a loader may have put another module in its place

@@ -55,7 +55,7 @@ class OwnResume:
         identity = RunIdentity.read(run.run_dir)
         origin = ""
         if identity and identity.began:
-            run.num_steps = _earlier_steps(optimizer)
+            run.num_steps = earlier_steps(optimizer)
             if run.num_steps or self._newest > identity.began:
                 origin = f"step {run.num_steps}, files of {max(self._newest, identity.began)}"
             else:
@@ -65,7 +65,7 @@ class OwnResume:
             run.supervised.resumed_by_itself(origin, run.num_steps)
 
 
-def _earlier_steps(optimizer: Any) -> int:
+def earlier_steps(optimizer: Any) -> int:
     """0 if it does not count them, as SGD."""
     with suppress(AttributeError, KeyError, StopIteration, TypeError, ValueError, RuntimeError):
         return max(int(next(iter(optimizer.state.values()))["step"]) - 1, 0)

@@ -71,7 +71,9 @@ class LoaderReplay:
         self._data_generators = [*SamplerState(tuple(sources["generators"]), None).generators().values()]
         self._is_indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
         self._indices: _SkippableIndices | None = None
-        if self._is_indexed and type(loader).__iter__ is DataLoader.__iter__ and loader.batch_sampler is not None:
+        is_plain = getattr(type(loader), "__iter__", None) is DataLoader.__iter__
+        follows_indices = getattr(loader, "follows_indices", is_plain)
+        if self._is_indexed and follows_indices and loader.batch_sampler is not None:
             self._indices = _SkippableIndices(loader.batch_sampler)
         self._num_passes = 0
         self._num_batches = 0
@@ -182,7 +184,8 @@ class LoaderReplay:
             num_left -= self._indices.skip_to(self._num_batches - self.reads_ahead)
         for _ in range(num_left):  # workers have been asked for these already
             batch = self._next_again(batches)
-        self._check_draws(after_first, self._marks["latest" if has_latest else "now"]["generators"])
+        if self._has_workers or not num_left:  # else the collator has drawn too
+            self._check_draws(after_first, self._marks["latest" if has_latest else "now"]["generators"])
         if has_latest:
             self._go_to(self._marks["latest"])
             batch = self._next_again(batches)

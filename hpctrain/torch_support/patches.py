@@ -7,6 +7,7 @@ own model and optimizers are not changes to torch: `close` of that model removes
 from __future__ import annotations
 
 import gc
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -57,6 +58,12 @@ STEP_HOOKS = TorchPatch(
     "Public hooks count and time the steps.",
     _UNCHANGED,
     Undone.NEVER,
+)
+MODULE_HOOK = TorchPatch(
+    ("torch.nn.modules.module:register_module_forward_pre_hook",),
+    "A public hook counts the samples of the second and third step.",
+    "unchanged scripts with their own loop, in a study or with a step limit",
+    Undone.AT_ONCE,
 )
 PROCESS_GROUP = TorchPatch(
     ("torch.distributed:init_process_group", "torch.distributed.device_mesh:init_process_group"),
@@ -252,6 +259,14 @@ def count_steps(before: Callable[[Any], None], after: Callable[[Any], None]) -> 
 
     on_undo(STEP_HOOKS, register_optimizer_step_pre_hook(partial(hook, before)).remove)
     on_undo(STEP_HOOKS, register_optimizer_step_post_hook(partial(hook, after)).remove)
+
+
+def hook_modules(hook: Callable[..., None]) -> Any:
+    """Apply MODULE_HOOK. Returns the handle that removes it."""
+    from torch.nn.modules.module import register_module_forward_pre_hook
+
+    warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
+    return register_module_forward_pre_hook(hook)
 
 
 def see_ends_of_passes() -> None:

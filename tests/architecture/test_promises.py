@@ -14,6 +14,7 @@ lost nodes | system/slurm/test_preemption.py | a_job_that_loses_a_node_goes_on_w
 standard wheels, with nothing to compile | system/package/test_installed.py | the_main_job_and_every_command
 follow the [tutorial] | system/package/test_readme.py | the_tutorial_works_on_a_laptop
 the same job on 8 ranks | system/package/test_readme.py | make_train_is_the_main_job
+runs here [unchanged] | system/adopt/test_plain_scripts.py | a_script_is_a_run
 without code, also with LoRA | system/package/test_readme.py | a_model_is_tuned_with_lora_and_exported
 the same command continues | system/checkpoint/test_resume.py | ten_steps_equal_five_and_five
 continues on any number of ranks | system/examples/test_examples.py | the_starting_points_and_the_pinn

@@ -1,7 +1,7 @@
 """README and the manual do what they say: commands work as printed, and the loops learn the same.
 
 Blocks that a page marks `runnable` are run line by line, in their order, in a directory that holds nothing of the
-repository.
+repository. To be quick, the job on digits is shorter and uses NumPy; a slow case runs the tutorial unchanged.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ def loss(output: str) -> float:
     return float(number)
 
 
-def run_commands(launch: Callable, page: str, folder: Path) -> list[str]:
+def run_commands(launch: Callable, page: str, folder: Path, change: Callable[[str], str] = str) -> list[str]:
     """What each has printed."""
     printed = []
     for command, output in commands(page):
-        done = launch("sh", "-c", command, cwd=folder, timeout=SECONDS)
+        done = launch("sh", "-c", change(command), cwd=folder, timeout=SECONDS)
         assert done.returncode == 0, command
         if "test loss" in output:  # other processors round otherwise
             assert loss(done.stdout) == pytest.approx(loss(output), rel=1e-3), command
@@ -75,7 +75,6 @@ def test_the_commands_work_as_printed(launch: Callable, repository: Path, tmp_pa
     assert_the_run_directory_is_documented(tmp_path / "runs" / "digits_cnn" / "latest", repository)
 
 
-@pytest.mark.slow
 def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Path) -> None:
     """README's commands, with a tiny model in place of the download."""
     from support.tiny_pretrained import save_model, texts, write_jsonl
@@ -94,14 +93,23 @@ def test_a_model_is_tuned_with_lora_and_exported(launch: Callable, tmp_path: Pat
     assert "transformer.wte.weight" not in changed
 
 
-@pytest.mark.slow
-def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path) -> None:
+def with_less_of_digits(command: str) -> str:
+    if "rehearse" in command:  # its seven launches are left to the slow case
+        return f"{command} --help"
+    if "train digits_cnn" in command:
+        return f"{command} model.engine=numpy training.epochs={2 if 'resume' in command else 1}"
+    command = command.replace("study digits_cnn.toml", "study digits_cnn.toml model.engine=numpy")
+    return command.replace("--steps 100 --repeats 2", "--steps 25 --repeats 1")
+
+
+@pytest.mark.parametrize("change", [with_less_of_digits, pytest.param(str, marks=pytest.mark.slow)])
+def test_the_tutorial_works_on_a_laptop(launch: Callable, tmp_path: Path, change: Callable[[str], str]) -> None:
     page = TUTORIAL.read_text()
     (job,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     (tmp_path / "houses.toml").write_text(job)
     rows = [f"{rooms},{area},{1000 * area + 500 * rooms}.5" for rooms in range(1, 8) for area in range(30, 120, 7)]
     (tmp_path / "houses.csv").write_text("\n".join(["rooms,area,price", *rows]))
-    printed = run_commands(launch, page, tmp_path)
+    printed = run_commands(launch, page, tmp_path, change)
 
     def outputs(words: str) -> list[str]:
         return [output for (command, _), output in zip(commands(page), printed, strict=True) if words in command]
