@@ -84,15 +84,16 @@ class RunReports:
         if run.info:
             return
         self.usage.begin_training()
-        request = run.loaded.start.request
+        request, starter = run.loaded.start.request, self._transaction.starter
         notes = (*run.session.world.notes, *info.notes, *self.notes)
         info = run.info = replace(
             info,
             device=info.device + self._device_path,
             notes=notes,
+            is_adopted=run.is_adopted,
             checkpoints=info.checkpoints or run.saver.description(),
             how_to_continue=how_to_resume(request, run.dir) if request.is_script else "",
-            start=self._transaction.starter.description(info.total_steps) if self._transaction.starter else "",
+            start=info.start or (starter.description(info.total_steps) if starter else ""),
         )
         if run.world.rank == 0:
             tables = {name: table for name, table in self.record.items() if name not in ("format", "origin")}
@@ -191,7 +192,7 @@ class RunReports:
             offsets = clock_offsets(group.comm, group.topology.nodes)
             if group.rank == 0:
                 write_json(run.run_dir.trace, trace_json(sections, offsets))
-        if steps := run.statistics.gather_steps(group):
+        if not run.is_adopted and (steps := run.statistics.gather_steps(group)):
             write_whole(run.run_dir.steps, _npz_bytes(run.run_dir.steps, steps, None))
 
     def fail(self, error: BaseException) -> None:
