@@ -142,7 +142,7 @@ class AdoptedRun(Run):
         """Agree on stops and saves. Returns the sums of the numbers, which travel in the same message."""
         votes = self.step_end.votes()
         message = np.array([votes.stop, votes.save, *numbers], np.float64)
-        stop, save, *sums = self.world.all_reduce(message).tolist()
+        stop, save, *sums = map(float, self.world.all_reduce(message))
         self.step_end.accept(Votes(stop=stop > 0, save=save > 0))
         return sums
 

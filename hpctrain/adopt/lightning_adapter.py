@@ -17,6 +17,7 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.lightning_fit import LightningFit
 from hpctrain.adopt.lightning_position import replays_of
 from hpctrain.adopt.lightning_records import FitRecords
+from hpctrain.errors import SettingsError
 
 _OLDEST_VERSION = (2, 2)
 _SHARDED = {"FSDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy", "XLAStrategy"}
@@ -52,6 +53,8 @@ class _LightningAdapter:
         if run is None or self._fit:  # a callback may fit a probe
             return original(trainer, *args, **kwargs)
         if obstacle := self._obstacle(trainer, run):
+            if run.checkpoint and not run.trainer:
+                raise SettingsError(f"the run cannot be resumed, because {obstacle}. Undo that, or use another run.dir")
             run.note(f"no automatic checkpoints of this fit, because {obstacle}")
             return original(trainer, *args, **kwargs)
         if not self._has_taken_over:

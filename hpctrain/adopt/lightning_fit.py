@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import copy
-from hashlib import sha256
 from math import ceil, inf
 from types import ModuleType
 from typing import Any
@@ -19,6 +18,7 @@ from typing import Any
 import torch
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.call_numbers import call_label
 from hpctrain.adopt.lightning_position import FitPosition, certain_validation_batches, load_progress, replays_of
 from hpctrain.adopt.lightning_records import FitRecords
 from hpctrain.adopt.lightning_values import pack, unpack
@@ -394,4 +394,4 @@ def _label(trainer: Any, module: Any) -> str:
     folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
     hparams = module.hparams if isinstance(getattr(module, "hparams", None), dict) else {}
     numbers = {name: value for name, value in hparams.items() if isinstance(value, int | float | str)}
-    return sha256(repr([type(module).__name__, trainer.default_root_dir, folders, numbers]).encode()).hexdigest()
+    return call_label(type(module).__name__, trainer.default_root_dir, folders, numbers)

@@ -6,6 +6,7 @@ from functools import cache
 from typing import Any
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.call_numbers import call_number
 from hpctrain.errors import SettingsError
 
 FORMAT = 1
@@ -46,17 +47,15 @@ class FitRecords:
     def __init__(self, run: AdoptedRun) -> None:
         self.by_number: dict[int, dict[str, Any]] = {}
         self.note = cache(run.note)
+        self._run = run
         self._number = 0
         run.track(**{f"lightning_{name}": _RecordPart(name, self.by_number) for name in _PARTS})
 
     def next_number(self, label: str) -> int:
         """Return the number of the fit that begins. Its label tells if the script has left out finished ones."""
-        matches = [
-            number
-            for number, record in self.by_number.items()
-            if number > self._number and record["facts"]["label"] == label
-        ]
-        self._number = min(matches, default=self._number + 1)
+        labels = {number: record["facts"]["label"] for number, record in self.by_number.items()}
+        are_finished = all(record["facts"]["is_finished"] for record in self.by_number.values())
+        self._number = call_number(self._run, label, self._number, labels, are_finished=are_finished)
         if self._number not in self.by_number:
             self._drop_large_optimizers()
         return self._number

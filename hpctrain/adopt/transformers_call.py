@@ -55,8 +55,6 @@ class TrainCall:
     def train(self, train_from: Method, folder: Any) -> Any:
         """Return what `train_from(folder)` returns. `folder` is the script's `resume_from_checkpoint`."""
         trainer = self._trainer
-        if self._number not in self._stored.common:
-            self._stored.drop_old_weights()
         with self._undo:
             for name in WRAPPED_METHODS:
                 self._wrap(trainer, name, getattr(self, name))
@@ -158,7 +156,7 @@ class TrainCall:
             if rate is not None:
                 self.step_values["learning_rate"] = float(rate)
         for batch in batches:
-            num_samples = find_batch_size(batch) or self._trainer.args.train_batch_size
+            num_samples = find_batch_size(batch) or self._trainer.args.train_batch_size  # type: ignore[no-untyped-call]
             self._num_samples += num_samples
             if run.observer:
                 run.observer.on_batch(batch, num_samples)
@@ -226,6 +224,7 @@ class TrainCall:
                 raise not_finite_error(self._run.num_steps, names)
         weights, buffers = states.model_state(trainer.model, self._base, copies=copies)
         self._stored.common[self._number] = {
+            "label": self._stored.label,
             "step": trainer.state.global_step,
             "plan": self._plan,
             "position": dict(position),

@@ -58,7 +58,7 @@ class ResumedTrainCall(TrainCall):
         position = self._end_position = self._common["position"]
         state = TrainerState(train_batch_size=args.train_batch_size)
         state.global_step = position["epoch"] * self._steps_per_epoch + position["steps"]
-        state.compute_steps(args, plan["max_steps"])
+        state.compute_steps(args, plan["max_steps"])  # type: ignore[no-untyped-call]
         state.save_to_json(str(self._state_file))
         self._is_in_pass = position["steps"] < self._steps_per_epoch
         self._has_same_batches = all(plan[key] == before[key] for key in ("ranks", "accumulation"))
@@ -156,9 +156,4 @@ class ResumedTrainCall(TrainCall):
             states.load_model(trainer.model, *self._best)
         if self._is_finished:
             trainer.state.best_model_checkpoint = self._best_folder
-            if not self._common["weights"]:
-                self._run.note(
-                    f"the weights of call {self._number} of train() were too large to keep beside later ones: "
-                    "what the script evaluates or saves before its next call has untrained weights"
-                )
         return original(*args)

@@ -8,6 +8,7 @@ from typing import Any
 from transformers.trainer_callback import ExportableState, TrainerState
 
 from hpctrain.adopt.adopted_run import AdoptedRun
+from hpctrain.adopt.call_numbers import call_label, call_number
 from hpctrain.base.formatting import listed
 from hpctrain.errors import SettingsError
 
@@ -15,7 +16,6 @@ FORMAT = 1
 State = dict[str, Any]
 
 _MOST_BYTES_OF_BASE = 2**28  # of the frozen weights of a peft model
-_MOST_BYTES_OF_EARLIER_CALLS = 2**32
 _PROGRESS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "log_history")
 _OF_BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
 
@@ -26,10 +26,13 @@ class StoredCalls:
     Attributes:
         common: what is the same on all ranks, and so is written once.
         of_rank: generators, buffers and the position of the loader.
+        label: that of the present call.
     """
 
     def __init__(self, run: AdoptedRun) -> None:
         """Loads those of a resumed run. Raises SettingsError for another format."""
+        self._run = run
+        self.label = ""
         common: State = {"format": FORMAT, "calls": {}}
         self.of_rank: dict[int, State] = {}
         run.track(transformers=common, transformers_of_rank=self.of_rank)
@@ -40,13 +43,14 @@ class StoredCalls:
             )
         self.common: dict[int, State] = common["calls"]
 
-    def drop_old_weights(self) -> None:
-        """Keep the results of the newest calls, so that a long series does not fill the memory."""
-        num_bytes = 0
-        for age, call in enumerate(reversed(self.common.values())):
-            num_bytes += sum(array.nbytes for key in ("weights", "best") for array in call.get(key, {}).values())
-            if age and num_bytes > _MOST_BYTES_OF_EARLIER_CALLS:
-                call.update(weights={}, best={})
+    def number_after(self, previous: int, trainer: Any) -> int:
+        """Return the number of the call that begins. Raises SettingsError."""
+        args = trainer.args
+        label = call_label(type(trainer.model).__name__, args.output_dir, args.seed, args.learning_rate)
+        self.label = self._run.world.comm.gather_objects(label)[0]
+        labels = {number: call.get("label", "") for number, call in self.common.items()}
+        are_finished = all("output" in call for call in self.common.values())
+        return call_number(self._run, self.label, previous, labels, are_finished=are_finished)
 
 
 def large_base(model: Any) -> set[str]:

@@ -62,7 +62,7 @@ class _TrainerAdapter:
             return train(*bound.args, **bound.kwargs)
 
         stored = self._stored = self._stored or self._take_over(run, trainer)
-        self._num_calls += 1
+        self._num_calls = stored.number_after(self._num_calls, trainer)
         kind = ResumedTrainCall if self._num_calls in stored.common else TrainCall
         self._call = kind(run, trainer, stored, self._num_calls)
         first_step = run.num_steps

@@ -100,7 +100,7 @@ class NodeSnapshots:
             share = replace(snapshot, held=held).of_node(self._comm.rank, self._node)
             slot.append(share, snapshot.weights, is_first=is_first)
 
-    def newest(self, after: int, on_unreadable: Callable[[str], None]) -> tuple[NodeSnapshot | None, str]:
+    def newest(self, after: int, on_unreadable: Callable[[str], object]) -> tuple[NodeSnapshot | None, str]:
         """The newest of a step beyond `after` that is complete on all nodes; else why there is none, if there was one.
 
         `on_unreadable` is called with the cause if a rank later asks for values that it cannot get.
@@ -257,7 +257,7 @@ class NodeSnapshot(Checkpoint):
         files: Mapping[Path, Index],
         own: Path,
         listed: Listed,
-        on_unreadable: Callable[[str], None],
+        on_unreadable: Callable[[str], object],
         key: SecretKey | None,
     ) -> None:
         """`files`: those of the ranks of this node; `own` is among them."""

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial, wraps
+from math import sqrt
 from threading import Timer
 from typing import Any
 from weakref import WeakValueDictionary
@@ -244,7 +245,7 @@ def _weighted_sum(state: MetricState) -> float:
     """Each tensor has another factor, because counts of right and wrong samples add up to the same on all ranks."""
     items = [item for value in state.values() for item in (value if isinstance(value, list) else [value])]
     return sum(
-        factor**0.5 * float(item.detach().sum()) for factor, item in enumerate(items, 1) if hasattr(item, "detach")
+        sqrt(factor) * float(item.detach().sum()) for factor, item in enumerate(items, 1) if hasattr(item, "detach")
     )
 
 

@@ -12,16 +12,35 @@ from hpctrain.torch_support import internals
 PATCHES = "hpctrain.torch_support.patches"
 DOOR = {f"hpctrain.torch_support.{name}" for name in ("internals", "substitutes", "torch_frames", "torch_layer_kinds")}
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_make", "_getframe", "_exit", "_DummyThread", "_run_exitfuncs"}
-OF_TRANSFORMERS = {"_model_mapping", "_keys_to_ignore_on_save"}
+OF_TRANSFORMERS = {"_model_mapping", "_keys_to_ignore_on_save", "_inner_training_loop", "_eval_dataloaders"}
 PRIVATE = re.compile(r"_[A-Za-z]")
 CHANGING = re.compile(r"append|extend|insert|update|setdefault|pop|remove|clear|Library|register_\w+|add_safe_globals")
+OF_LIGHTNING = {
+    "_Metadata",
+    "_ResultMetric",
+    "_Sync",
+    "_callback_metrics",
+    "_checkpoint_connector",
+    "_ckpt_path",
+    "_combined_loader",
+    "_consumed",
+    "_data_fetcher",
+    "_iterator",
+    "_loaded_checkpoint",
+    "_logger_connector",
+    "_num_ready_batches_reached",
+    "_should_accumulate",
+    "_should_check_val_fx",
+    "_should_reload_train_dl",
+}
 
 
 def private_names_of_torch_are_in_one_table(codebase: Codebase) -> Iterator[str]:
     """In a file that works with torch, an attribute with an underscore is ours, or `internals` lists it."""
     listed = {name for names in internals.NOT_RISKY.values() for name in names}
     listed |= {re.split("[.:]", entry.path)[-1] for entry in internals.NAMES.values() if entry.in_place}
-    known = listed | OF_PYTHON | OF_TRANSFORMERS | {name for module in codebase.modules for name in _defined(module)}
+    known = listed | OF_PYTHON | OF_TRANSFORMERS | OF_LIGHTNING
+    known |= {name for module in codebase.modules for name in _defined(module)}
     advice = "belongs in the table of torch_support/internals.py"
     for module in _with_torch(codebase):
         if module.name in DOOR:

@@ -16,7 +16,7 @@ from hpctrain.run.start.evidence import RunEvidence
 from hpctrain.run.start.request import DATA
 from hpctrain.run_dir.identity import Statement
 
-_TIME = re.compile(r"20\d\d\D?\d\d\D?\d\d\D?\d\d\D?\d\d(\D?\d+)*|1\d{9}(\.\d+)?")  # a date with a time, or time.time()
+TIME = re.compile(r"20\d\d\D?\d\d\D?\d\d\D?\d\d\D?\d\d(\D?\d+)*|1\d{9}(\.\d+)?")  # a date with a time, or time.time()
 _MOST_ABANDONED = 3  # then a requeued job would probably begin again for ever
 _ADVICE = "give each run its own name or directory, the same at every start"
 
@@ -93,9 +93,9 @@ def _has_same_names(stated: Statement, run: RunEvidence) -> bool:
     earlier = run.statement
 
     def other_dir(directory: str) -> str:
-        return "" if os.path.abspath(directory) == os.path.abspath(run.path) else _TIME.sub("", directory)
+        return "" if os.path.abspath(directory) == os.path.abspath(run.path) else TIME.sub("", directory)
 
-    names = {(_TIME.sub("", one.name), other_dir(one.dir), one.task) for one in (stated, earlier)}
+    names = {(TIME.sub("", one.name), other_dir(one.dir), one.task) for one in (stated, earlier)}
     return len(names) == 1
 
 

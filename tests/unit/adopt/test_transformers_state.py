@@ -1,7 +1,6 @@
 """What is left out of the stored state of a large model."""
 
 from importlib import import_module
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -25,12 +24,3 @@ def test_only_a_large_base_of_a_peft_model_is_left_out(states):
     model[1].running_var.zero_()
     states.load_model(model, weights, buffers)
     assert model[1].weight.tolist() == model[1].running_var.tolist() == [1, 1]
-
-
-@pytest.mark.parametrize(("gibibytes", "kept"), [(1, [1, 2, 3]), (2, [2, 3]), (9, [3])])
-def test_the_oldest_calls_lose_their_weights_first(states, gibibytes, kept):
-    stored = states.StoredCalls(SimpleNamespace(track=lambda **_: None))
-    for number in (1, 2, 3):
-        stored.common[number] = {"weights": {"weight": torch.empty(gibibytes * 2**28, device="meta")}, "best": {}}
-    stored.drop_old_weights()
-    assert [number for number, call in stored.common.items() if call["weights"]] == kept

@@ -1,0 +1,32 @@
+"""Which of its stored calls of `fit` or `train` a resumed script is making: it may leave out finished folds."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+
+from hpctrain.errors import SettingsError
+from hpctrain.run.run_state import RunState
+from hpctrain.run.start.recognize import TIME
+
+
+def call_label(*facts: object) -> str:
+    """A digest of what tells calls apart, without the parts of names that change at each start."""
+    return sha256(re.sub(r"version_\d+", "", TIME.sub("", repr([*facts]))).encode()).hexdigest()
+
+
+def call_number(run: RunState, label: str, previous: int, labels: Mapping[int, str], *, are_finished: bool) -> int:
+    """`labels`: of the stored calls, which may all be finished. Raises SettingsError rather than swap two results."""
+    if matches := [number for number in labels if number > previous and labels[number] == label]:
+        return min(matches)
+    # An unfinished call would have been recognized, so with one it is the labels that change, not the order.
+    start = run.loaded.start
+    is_same_command = start.run is not None and start.run.statement.program == start.request.statement.program
+    if previous + 1 in labels and are_finished and is_same_command and not run.settings.run.match_by_order:
+        raise SettingsError(
+            f"training {previous + 1} of this run is finished, and the script now begins one with other folders or "
+            "hyperparameters. If it is a new one, use another run.dir. If only a name has changed, such as a random "
+            "one, set run.match_by_order=true"
+        )
+    return previous + 1
