@@ -95,7 +95,7 @@ test-system: emulator .venv-mpich/.ready  ## real launches of real commands
 	$(IN_VENV) $(SYSTEM) $(QUICK) tests/system
 
 PARTS := $(addprefix test-all-,unit histories more-histories worlds slow-cases habits emulated emulated-habits)
-PARTS += $(addprefix test-all-,jobs faults resilience launch slurm manual limits system)
+PARTS += $(addprefix test-all-,jobs faults resilience launch slurm adopt manual limits system)
 .PHONY: $(PARTS)
 test-all: test $(PARTS)  ## make test and the following parts: some hours
 $(PARTS): $(SLOW_READY) emulator .venv-mpich/.ready $(VENV)/cupy-wheel/.ready
@@ -150,6 +150,10 @@ SLURM := tests/system/slurm
 test-all-slurm:  ## batch jobs, preemption and lost nodes; needs root
 	$(IN_VENV) $(SYSTEM) -m slow $(SLURM)
 
+ADOPT := tests/system/adopt
+test-all-adopt:  ## unchanged scripts: their own loops, Lightning and Trainer
+	$(IN_VENV) $(SYSTEM) -m slow $(ADOPT)
+
 MANUAL := $(addprefix tests/system/,commands compat examples package)
 test-all-manual:  ## commands, examples, the manual and the installed wheel
 	$(IN_VENV) $(SYSTEM) -m slow $(MANUAL)
@@ -159,7 +163,7 @@ test-all-limits:  ## models that no rank can hold, and settings at their limits
 	$(IN_VENV) $(SYSTEM) -m slow $(LIMITS)
 
 test-all-system:  ## all other slow launches: strategies, scripts, many samples
-	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(LAUNCH) $(SLURM) $(MANUAL) $(LIMITS))
+	$(IN_VENV) $(SYSTEM) -m slow tests/system $(addprefix --ignore=,$(JOBS) $(RESILIENCE) $(LAUNCH) $(SLURM) $(ADOPT) $(MANUAL) $(LIMITS))
 
 soak: $(TEST_READY)  ## 30 minutes of kills, stops and full disks: ARGS="--minutes 5 --launcher mpirun"; needs unshare
 	$(IN_VENV) OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/tests" python -m support.faults.soak $(ARGS)

@@ -138,6 +138,8 @@ FLAGS: Mapping[str, float] = {
     "--repeats": ANY,
     "--steps": ANY,
     "--timeout": ANY,
+    "--samples-per-rank": ANY,
+    "--samples-per-step": ANY,
     "--sizes": ANY,
     "--keep": inf,
     "--step": inf,
