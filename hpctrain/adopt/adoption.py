@@ -21,7 +21,7 @@ from typing import Any
 from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.connections import BackendConnections
 from hpctrain.adopt.first_failure import DeathNotice, end_after_failure
-from hpctrain.adopt.import_hooks import after_import
+from hpctrain.adopt.import_hooks import after_import, hide_until_imported
 from hpctrain.adopt.optimizer_steps import OptimizerSteps
 from hpctrain.adopt.own_resume import OwnResume
 from hpctrain.adopt.rendezvous import torchrun_variables
@@ -74,6 +74,7 @@ class Adoption:
             imported_ahead.rank_zero_only.rank = self._world.group.rank
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)  # torchrun starts Python with -u
+        hide_until_imported("mpi4py")  # if ASE finds it, every rank gets the samples that rank 0 reads
         after_import("torch", self._adapt_torch)
         for library, adapter in _ADAPTERS.items():
             after_import(library, partial(self._adapt, adapter))

@@ -19,6 +19,12 @@ def after_import(name: str, hook: Hook) -> None:
         sys.meta_path.insert(0, _HookFinder(name, hook))
 
 
+def hide_until_imported(package: str) -> None:
+    """Take a loaded package out of `sys.modules`. An import brings back the same modules."""
+    hidden = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == package}
+    after_import(package, lambda _: sys.modules.update(hidden))
+
+
 class _HookFinder:
     """It stays until the module is loaded, because libraries also search for one only to see that it is installed."""
 

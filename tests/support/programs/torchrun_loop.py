@@ -82,6 +82,7 @@ def main():
             pool.apply(int)
             pool.apply_async(time.sleep, [600])
         train(given, int(os.environ["RANK"]))
+        assert "mpi4py" not in sys.modules, "libraries would begin to communicate"
     finally:
         dist.destroy_process_group()
 

@@ -127,3 +127,10 @@ def test_a_script_that_imports_its_run_in_a_hidden_way_keeps_it(supervise, tmp_p
     assert supervise("").finish(SECONDS).returncode == 0
     assert summary(tmp_path)["final"] == {"train_loss": 1}
     assert not (tmp_path / "run" / "run-2").exists()
+
+
+@slow
+def test_a_script_may_import_mpi4py_itself(supervise, tmp_path):
+    (tmp_path / "loop.py").write_text("import mpi4py.MPI\nprint('sum', mpi4py.MPI.COMM_WORLD.allreduce(1))")
+    done = supervise("", "--launcher mpirun").finish(SECONDS)
+    assert (done.returncode, done.stdout.count("sum 2")) == (0, 2)
