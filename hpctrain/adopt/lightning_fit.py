@@ -306,7 +306,7 @@ class LightningFit:
         for names in self._run.world.comm.gather_objects(nan_parameters(module)):
             if names:
                 raise not_finite_error(self._run.num_steps, names)
-        checkpoint = pack(self._dump(), self._note_left_out)
+        checkpoint = pack(self._dump(), self._note_left_out, copies=is_finished)
         weights = checkpoint.pop("state_dict")
         gradients = {}
         if not is_finished and (not module.automatic_optimization or self._epoch_loop._should_accumulate()):

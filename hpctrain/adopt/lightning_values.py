@@ -26,12 +26,15 @@ _KIND = "hpctrain_kind"
 _NAMESPACES = {"Namespace": Namespace, "SimpleNamespace": SimpleNamespace}
 
 
-def pack(value: Any, on_left_out: Callable[[str], None], path: str = "") -> Any:
-    """Return a copy in host memory that the run can save. `on_left_out` gets the paths of state that is not in it."""
+def pack(value: Any, on_left_out: Callable[[str], None], path: str = "", *, copies: bool = True) -> Any:
+    """Return a copy in host memory that the run can save. `on_left_out` gets the paths of state that is not in it.
+
+    Without `copies`, tensors on the host share their memory, for a save that follows at once.
+    """
     if type(value) in (bool, int, float, str, type(None)):
         return value
     if isinstance(value, torch.Tensor) and value.layout == torch.strided and not torch.nn.parameter.is_lazy(value):
-        return value.detach().to("cpu", copy=True)
+        return value.detach().to("cpu", copy=copies)
     if isinstance(value, Enum):
         return {_KIND: "enum", "class": [type(value).__module__, type(value).__qualname__], "name": value.name}
     if (omegaconf := sys.modules.get("omegaconf")) and isinstance(value, omegaconf.Container):
@@ -46,10 +49,10 @@ def pack(value: Any, on_left_out: Callable[[str], None], path: str = "") -> Any:
         # A copy keeps a Counter's type, and the versions of layers in a state_dict.
         packed = copy(value) if type(value).__module__ == "collections" and isinstance(value, dict) else {}
         for key, item in value.items():
-            packed[key] = pack(item, on_left_out, f"{path}/{key}")
+            packed[key] = pack(item, on_left_out, f"{path}/{key}", copies=copies)
         return packed
     if isinstance(value, list | tuple):
-        items = [pack(item, on_left_out, path) for item in value]
+        items = [pack(item, on_left_out, path, copies=copies) for item in value]
         return items if isinstance(value, list) else tuple(items)
     if isinstance(value, Namespace | SimpleNamespace) or (is_dataclass(type(value)) and hasattr(value, "__dict__")):
         return {_KIND: "fields", "class": type(value).__name__, "content": pack(vars(value), on_left_out, path)}

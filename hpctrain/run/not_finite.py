@@ -35,4 +35,5 @@ def nan_parameters(thing: Any) -> list[str]:
     torch = sys.modules.get("torch")
     if not (torch and isinstance(thing, torch.nn.Module)):
         return []
-    return [name for name, weights in thing.named_parameters() if weights.requires_grad and weights.isnan().any()]
+    trained = {name: weights.detach() for name, weights in thing.named_parameters() if weights.requires_grad}
+    return [name for name, weights in trained.items() if weights.sum().isnan() and weights.isnan().any()]  # sum is fast

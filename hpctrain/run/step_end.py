@@ -249,6 +249,7 @@ class StepEnd:
         run = self._run
         if run.saver.save_snapshot(run.num_steps, lambda: self._collect(state, more)) and run.supervised:
             run.supervised.saved_snapshot(run.num_steps)
+            run.saver.expect_failures(run.supervised.seconds_between_failures)
         run.timer.restart()
 
     def on_published(self, step: int, location: Location) -> None:

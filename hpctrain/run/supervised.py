@@ -85,6 +85,12 @@ class SupervisedRun(Reporter):
         """The time of the steps that count, divided by the time since the first start."""
         return min(1.0, self._step_seconds / max(time.time() - self._history.began, 1e-9))
 
+    @property
+    def seconds_between_failures(self) -> float:
+        """The mean so far; 0 before the first, and on other ranks than 0."""
+        restarts = self._history.restarts
+        return max(time.time() - self._history.began, 0.0) / len(restarts) if restarts else 0.0
+
     def state(self) -> dict[str, Any]:
         """For a checkpoint: steps after it will not count if they are made again."""
         return {"step_seconds_since": [self._history.began, self._step_seconds]}

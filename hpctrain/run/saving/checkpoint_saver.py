@@ -125,6 +125,10 @@ class CheckpointSaver:
         self.is_from_snapshot, self.is_due = True, step_in_flight > listed
         return snapshot, (f"continues from the snapshot of step {snapshot.step} in the memory of the nodes",)
 
+    def expect_failures(self, seconds_between: float) -> None:
+        """Make automatic snapshots often enough for these; 0: none. Any rank."""
+        self._snapshot_interval.between_failures = seconds_between
+
     def only_as_told(self) -> None:
         """Make neither automatic checkpoints nor snapshots, because the run could not continue from them."""
         self.settings = self.settings.model_copy(update={"automatic": False})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from math import inf
+from math import inf, sqrt
 
 SHARE = 0.02
 """Of the time, for saves."""
@@ -18,11 +18,13 @@ class SaveInterval:
         shortest: also the first one, when no cost is known.
         longest: whatever a save costs.
         cost: of the last save.
+        between_failures: so far; with frequent ones, more than `SHARE` pays, by the formula of Young.
     """
 
     shortest: float = inf
     longest: float = inf
     cost: float = 0.0
+    between_failures: float = 0.0
 
     def __post_init__(self) -> None:
         self.restart()
@@ -39,4 +41,7 @@ class SaveInterval:
     @property
     def is_over(self) -> bool:
         """Whether the next save is due."""
-        return self.elapsed >= min(max(self.cost / SHARE, self.shortest), self.longest)
+        seconds = self.cost / SHARE
+        if self.between_failures:
+            seconds = min(seconds, sqrt(2 * self.cost * self.between_failures))
+        return self.elapsed >= min(max(seconds, self.shortest), self.longest)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from hashlib import blake2b
 from typing import Any, Protocol
+from zlib import crc32
 
 import numpy as np
 
@@ -37,6 +38,7 @@ FORMAT = 1
 LOOP = "hpctrain_loop"
 """The name under which the position of a script is tracked."""
 
+_LARGE_BYTES = 2**16  # of an array for which a hash would take most of the time of a snapshot
 _GENERATOR = "generator."  # before the name of a global one; no keyword argument has a dot
 _METRICS = "metrics."  # before the name of an object, for the torchmetrics metrics in it
 
@@ -384,5 +386,6 @@ def _kind(rank: int, *, is_own: bool) -> str:
 def _digest(arrays: Arrays) -> bytes:
     digest = blake2b(digest_size=16)
     for array in arrays.values():
-        digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+        digest.update(crc32(content).to_bytes(4) if len(content) > _LARGE_BYTES else content)
     return digest.digest()

@@ -79,3 +79,12 @@ def test_the_saves_of_a_continued_run(tmp_path: Path, first: str, is_released: b
 
 def test_none_is_saved_yet() -> None:
     assert saver().saved_step == -1
+
+
+@pytest.mark.parametrize(("between_failures", "seconds"), [(0, 500), (500, 100), (10**6, 500)])
+def test_frequent_failures_shorten_an_automatic_interval(between_failures, seconds):
+    interval = SaveInterval(2.0, cost=10.0, between_failures=between_failures)
+    interval.restart(0.9 * seconds)
+    assert not interval.is_over
+    interval.restart(seconds)
+    assert interval.is_over
