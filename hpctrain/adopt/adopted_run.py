@@ -75,6 +75,7 @@ class AdoptedRun(Run):
         if self.info:
             return
         self.startup.end("model")
+        self.meter.planned_steps = total_steps
         self.meter.find_hardware()
         if gpu := self.meter.gpu:
             self.reports.gpu = gpu

@@ -42,8 +42,9 @@ class _HookFinder:
         return None
 
     def _on_loaded(self, module: ModuleType) -> None:
-        self._name = ""
-        self._hook(module)
+        if self._name:  # another hook may import the module again while it loads
+            self._name = ""
+            self._hook(module)
 
 
 class _HookLoader:

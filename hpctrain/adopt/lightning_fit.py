@@ -360,9 +360,6 @@ class LightningFit:
         results = _numbers(
             {name: value for name, value in metrics.items() if value is not self._metrics_before.get(name)}
         )
-        for name in ("val_loss", "val/loss", "valid_loss", "validation_loss"):
-            if name in results and "loss" not in results:
-                results["loss"] = results.pop(name)
         if results:
             self._run.log(**results)
         self._run.timer.restart()

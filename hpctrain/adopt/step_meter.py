@@ -20,12 +20,14 @@ class StepMeter:
     Attributes:
         passes: the samples of each forward pass in a step of a plain script on this rank, if they were counted.
         earlier_steps: which the optimizer had made before this start.
+        planned_steps: of the whole training, if a trainer states them.
     """
 
     def __init__(self, run: RunState) -> None:
         self._run = run
         self.passes: list[int] = []
         self.earlier_steps = 0
+        self.planned_steps = 0
         self.device = "cpu"
         self.gpu: Gpu | None = None
         self._backend = ""
@@ -82,6 +84,7 @@ class StepMeter:
             "batch_size": self._batch_size or counted,
             "backend": self._backend,
             "earlier_steps": self.earlier_steps,
+            "planned_steps": self.planned_steps,
             "timed_steps": self._num_steps,
             "breakdown_seconds": {},
             "bytes_sent": [],

@@ -45,6 +45,8 @@ def adopted_columns(plan: StudyPlan, run: FinishedRun) -> dict[str, Any]:
         "joules_per_sample": watts * seconds / batch_size if watts and batch_size else None,
         "steps_per_epoch": None,
     }
+    if summary.get("planned_steps", 0) > summary["steps"]:
+        columns["training_steps"] = summary["planned_steps"]
     if run.trainer == "torch":  # its evaluations and saves lie inside steps
         columns["other_seconds"] = None
     return columns

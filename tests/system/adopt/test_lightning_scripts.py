@@ -109,7 +109,7 @@ def test_no_fit_is_repeated(adopted, undisturbed, tmp_path, features, stop, rest
 
 def test_a_completed_run_gets_more_epochs(adopted, undisturbed, tmp_path):
     adopted("workers")
-    assert {"train_loss", "test_loss"} <= summary(tmp_path)["final"].keys()
+    assert {"train_loss", "val_loss"} <= summary(tmp_path)["final"].keys()
     assert adopted("workers longer pickles").count(BATCH) == 4
     assert results(tmp_path) == undisturbed("workers longer")
 

@@ -27,3 +27,16 @@ def test_a_library_is_adapted_when_it_is_imported_and_not_when_it_is_searched(tm
     import_module("some_trainer")
     del sys.modules["some_trainer"]
     assert seen == [3]
+
+
+def test_a_library_that_replaces_itself_is_adapted_once(tmp_path, monkeypatch):
+    (tmp_path / "real").mkdir()
+    (tmp_path / "real" / "twice.py").write_text("value = 3")
+    (tmp_path / "twice.py").write_text("import sys\nsys.path[0] += '/real'\ndel sys.modules['twice']\nimport twice")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    seen = []
+    after_import("twice", lambda module: seen.append(module.value))
+    import_module("twice")
+    del sys.modules["twice"]
+    assert seen == [3]
