@@ -49,6 +49,7 @@ def test_one_launch_has_all_smaller_worlds(run_parallel: Callable) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("options", [["--with-mpi"], []])
+@pytest.mark.slow
 def test_the_marker_of_pytest_mpi_selects_worlds(run_parallel, options):
     marked = "@pytest.mark.mpi(min_size={0})\ndef test_{0}(group):\n    assert group.size >= {0}\n"
     done = run_parallel("import pytest\n" + marked.format(2) + marked.format(3), "--all-worlds", "--color=no", *options)

@@ -157,6 +157,7 @@ def test_a_world_of_one_that_is_asked_to_stop_saves_and_can_go_on(
     assert [step for step, _ in steps_and_losses(tmp_path)] == list(range(1, stopped + 4))
 
 
+@pytest.mark.slow
 def test_ctrl_c_under_mpirun_leaves_a_checkpoint(start: Callable, tmp_path: Path) -> None:
     """Open MPI's mpirun gives its ranks about a quarter of a second; MPICH's leaves them alone.
 

@@ -51,6 +51,7 @@ def test_the_loop_under_torchrun(launch: Callable, repository: Path, theirs: Pat
         ("sys.exit()", 'fails.py", line 9.*rank 0 of 2 .*rank 1: nothing'),
     ],
 )
+@pytest.mark.slow
 def test_one_rank_that_ends_early_ends_all(
     launch: Callable, repository: Path, tmp_path: Path, ends: str, told: str
 ) -> None:

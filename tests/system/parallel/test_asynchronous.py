@@ -111,6 +111,7 @@ def test_others_wait_for_a_suspended_rank_where_staleness_is_bounded_and_go_on(s
     assert sum(summary["staleness"]["histogram"]) == 2 * steps
 
 
+@pytest.mark.slow
 def test_a_bounded_run_stops_when_it_is_asked_and_goes_on(start: Callable, launch: Callable, tmp_path: Path) -> None:
     """Ranks that wait for a slower one receive the vote too; the bound holds in both parts."""
     command = ("python", "-m", "hpctrain.train", f"run.dir={tmp_path}", *JOB, *SERVERS)

@@ -30,6 +30,7 @@ def written(run_dir: Path) -> tuple[str, list[tuple]]:
     return json.loads((run_dir / "summary.json").read_text())["weights_sha256"], losses
 
 
+@pytest.mark.slow
 def test_weights_and_losses_are_the_same_bits_on_any_number_of_ranks(train_all: Callable, tmp_path: Path) -> None:
     """More ranks than micro-batches among them; and a run that goes on with other ranks in its middle."""
     alone = train(train_all, tmp_path / "1", *REPRODUCIBLE, ranks=1)

@@ -162,6 +162,7 @@ def test_where_calls_are_checked_nobody_waits(run: Callable[..., Finished], laun
     assert "has waited for" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_rank_that_ends_while_others_wait_is_named(run: Callable[..., Finished]) -> None:
     """Ranks without MPI may see it by themselves."""
     ended_with(run("mpirun", "ended", "0", "stop"), r"  rank 0: ended", rf"  ranks 1-2: in {CALL}, since {TIME}")
@@ -185,6 +186,7 @@ def test_ranks_that_can_never_continue_end_within_seconds(
     assert re.search(rf"failed: rank \d has waited for \d+ s in {CALL}, and .*\. {reason}", done.stderr)
 
 
+@pytest.mark.slow
 def test_a_rank_with_fewer_batches_is_named(launch: Callable, tmp_path: Path) -> None:
     """The commonest hang of somebody's own loop; ranks wait in shared memory here."""
     (tmp_path / "loop.py").write_text(OWN_LOOP)

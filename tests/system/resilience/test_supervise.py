@@ -93,6 +93,7 @@ def test_nothing_is_left_if_the_supervisor_is_killed(start, tmp_path, launcher):
 
 
 @each_launcher
+@pytest.mark.slow
 def test_a_standby_launch_takes_over(launch, tmp_path, launcher):
     done = launch(*SUPERVISE, "--launcher", launcher, "--", LOOP, "standby@9", "standby@14", cwd=tmp_path, timeout=200)
     assert done.returncode == 0, done.stderr

@@ -89,6 +89,7 @@ def test_an_allocation_that_fails_later_is_explained(limited: Callable) -> None:
         pytest.param(f"training.batch_size={10**30} training.accumulate=100000", "1,438 samples", marks=slow),
     ],
 )
+@pytest.mark.slow
 def test_plan_answers_up_to_the_limits(limited: Callable, settings: str, words: str) -> None:
     done = limited("plan", settings, seconds=60)  # the largest take 15 s of a slow core
     assert done.returncode == 0, done.stderr

@@ -123,6 +123,7 @@ def test_another_mpis_launcher_is_refused_with_the_way_out(launch: Callable, mpi
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_strategies_and_algorithms_train_alike(train_all: Callable, tmp_path: Path) -> None:
     names = [(strategy, by) for strategy in ("all_reduce", "central") for by in ("native", "ring", "naive")]
     settings = ("comm.bucket_bytes=5000", *SHORT)
@@ -146,6 +147,7 @@ def test_a_trace_is_left_where_it_is_asked_for_and_no_curves_where_not(train_all
     assert not (tmp_path / "curves.png").exists()
 
 
+@pytest.mark.slow
 def test_whole_numbers_are_values_where_the_loss_says_so(train_all: Callable, tmp_path: Path) -> None:
     """Far from 1 they are learned in units of their deviation, and predicted as they are."""
     rows = [(index % 7, index % 5, 10**6 + 10**5 * (index % 7 + 2 * (index % 5))) for index in range(70)]

@@ -59,6 +59,7 @@ def test_losses_do_not_depend_on_the_number_of_ranks(train: Callable, engine: st
             )
 
 
+@pytest.mark.slow
 def test_nor_on_who_holds_which_sample(train: Callable) -> None:
     """Here ranks hold different numbers of samples of every batch."""
     settings = ("model.engine=numpy", "training.dtype=float64", "model.dropout=0.2", "data.normalize=standard")
