@@ -21,6 +21,7 @@ from hpctrain.base.plotting import drawable, glyphs_of_the_viewer, plain_matplot
 from hpctrain.base.printable import one_line, printable
 from hpctrain.base.whole_file import write_whole
 from hpctrain.errors import EnvironmentProblem, HpctrainError
+from hpctrain.study.forecast import Scaling
 from hpctrain.study.report import answer, form, markdown, proposal, tables
 from hpctrain.study.report.caveats import caveats
 from hpctrain.study.report.definitions import DEFINITIONS
@@ -65,8 +66,20 @@ def write_report(study: Study, out: Path) -> None:
             write_whole(out / "tables" / name, text.encode())
         for name, text in _pages(found, drawn).items():
             write_whole(out / name, text.encode())
+        _remove_other_mode(study, out)
     except OSError as error:
         raise HpctrainError(f"the report in {out} cannot be written: {error.strerror}") from error
+
+
+def _remove_other_mode(study: Study, out: Path) -> None:
+    """A script's mode shows only at its second size, so an earlier report may have had the other."""
+    modes = {run.mode for run in study.runs}
+    if not study.own_communication or len(modes) != 1:
+        return
+    (mode,), (other,) = modes, {*Scaling} - modes
+    for folder in ("figures", "tables"):
+        for path in (out / folder).glob(f"*-{mode.value}.*"):
+            path.with_stem(path.stem.removesuffix(mode.value) + other.value).unlink(missing_ok=True)
 
 
 def check_libraries() -> None:

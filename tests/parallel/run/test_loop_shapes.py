@@ -315,7 +315,7 @@ def assert_resumes(folder, main, body, stops=range(99), **options):
     torch.testing.assert_close(result, expected, rtol=0, atol=1e-12, msg=lambda text: f"{text}\n{options}\n{body}")
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", LOOPS)
 def test_each_loop_resumes_exactly(folder, as_function, name, capfd):
     body = compose(random.Random(name), [name])

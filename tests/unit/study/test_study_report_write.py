@@ -228,3 +228,10 @@ def test_no_global_state_of_matplotlib_is_touched(tmp_path: Path) -> None:
     write_report(strong_only(), tmp_path)
     assert matplotlib.rcParams.copy() == before
     assert "matplotlib.pyplot" not in sys.modules
+
+
+@pytest.mark.slow
+def test_files_of_a_mode_that_a_script_does_not_have_are_removed(tmp_path: Path) -> None:
+    for mode in (Scaling.STRONG, Scaling.WEAK):
+        write_report(replace(a_report(noisy([mode], repeats=1, sizes=(1, 2))), own_communication="gloo"), tmp_path)
+        assert {path.stem.rpartition("-")[2] for path in tmp_path.glob("*/*-*")} == {mode.value}
