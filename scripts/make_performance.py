@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
+from benchmarks.goodput.lost_time import PARTS
 from benchmarks.harness.page import SCALES, digits, markdown
 from benchmarks.harness.result_files import KEPT
 from benchmarks.harness.samples import read_samples
@@ -217,6 +218,8 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "pause": partial(compare, Pair("saving/result-pause", "pause", "background", ["async_save", "async_save_cached"])),
     "manifest": partial(excerpt, "manifest/result", "Rank 0", "ranks", "manifest MB", "publish and prune s"),
     "goodput": goodput,
+    "unchanged": partial(compare, Pair("unchanged/result", "{script}", "hpctrain", ["torchrun"])),
+    "lightning": partial(excerpt, "goodput/result-lightning", "Lost seconds", "contender", *PARTS, "in all"),
     "privacy": partial(compare, Pair("privacy/result", "{model}, {ranks}", "hpctrain", ["opacus", "opacus_ghost"])),
     "budget": partial(excerpt, "privacy/result-accuracy", "Accuracy", "epsilon", "median test accuracy", "range"),
     "choice": choice,

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from math import nan
 from typing import Any, NoReturn
 
@@ -20,7 +21,7 @@ from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
 from hpctrain.base.formatting import listed
 from hpctrain.base.whole_file import write_json
-from hpctrain.errors import CommunicationError, Preempted, SettingsError
+from hpctrain.errors import CommunicationError, HpctrainError, Preempted, SettingsError
 from hpctrain.job.record import script_record
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.resilience.peers import has_reported
@@ -39,6 +40,7 @@ class AdoptedRun(Run):
 
     Attributes:
         trainer: the name of the library whose adapter has taken over; empty for a plain script.
+        caught_error: that which has ended the last training, if the script has gone on.
     """
 
     is_adopted = True
@@ -51,6 +53,7 @@ class AdoptedRun(Run):
         self.stop_request = SharedStopRequest()
         self.metric_objects.is_wanted = False
         self.meter = StepMeter(self)
+        self.caught_error: Exception | None = None
         self._epoch = 0
 
     def _open_budget(self) -> None:
@@ -63,7 +66,17 @@ class AdoptedRun(Run):
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
-        self.reports.describe(script_record(self.settings.tables(), sys.argv))
+        record = script_record(self.settings.tables(), sys.argv)
+        self.reports.describe(record)
+        if (
+            self.checkpoint
+            and self.loaded.record
+            and [*self.loaded.record.script[1:]] != record["origin"]["script"][1:]
+        ):
+            self.note(
+                "the script has other arguments than before, but weights, optimizers and learning rates are those of "
+                "the checkpoint: for a new experiment, use another run.dir"
+            )
         self._stack_watch = StackWatch(self, self._on_stall, self._stop_set_up)
         self.at_end(self._stack_watch.close)
 
@@ -129,6 +142,21 @@ class AdoptedRun(Run):
         self.trainer = trainer
         self.stop_request.forwards = False
         self.num_steps = self.world.comm.gather_objects(self.num_steps)[0]
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Context of a fit. A script that logs its error and exits with 0 has not completed. Any rank."""
+        self.caught_error = None
+        try:
+            yield
+        except HpctrainError as error:
+            self.caught_error = error
+            raise
+        except Exception as error:
+            if type(error).__name__ != "TrialPruned":  # by which Optuna ends a fit on purpose
+                # Only its text: the traceback would keep the memory of the model.
+                self.caught_error = RuntimeError(f"the last training has ended with {type(error).__name__}: {error}")
+            raise
 
     def agree_on_step(self, values: Mapping[str, float], *, local_samples: int, epoch: int) -> None:
         """End a step, and find out what is due. "loss" is averaged over the ranks; other values are those of rank 0."""

@@ -125,6 +125,8 @@ class Adoption:
         is_stopped = code == Preempted.exit_code or bool(run and run.is_stopped_by_script)
         if error and code and not (is_stopped or (run and run.summary)):
             end_after_failure(error, self._world, run)
+        if run and run.caught_error and not (is_stopped or run.summary):
+            end_after_failure(run.caught_error, self._world, run)
         if is_stopped:
             self._connections.shut_down()
         run = self.open_run()

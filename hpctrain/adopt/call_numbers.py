@@ -21,12 +21,10 @@ def call_number(run: RunState, label: str, previous: int, labels: Mapping[int, s
     if matches := [number for number in labels if number > previous and labels[number] == label]:
         return min(matches)
     # An unfinished call would have been recognized, so with one it is the labels that change, not the order.
-    start = run.loaded.start
-    is_same_command = start.run is not None and start.run.statement.program == start.request.statement.program
-    if previous + 1 in labels and are_finished and is_same_command and not run.settings.run.match_by_order:
+    if previous + 1 in labels and are_finished and not run.settings.run.match_by_order:
         raise SettingsError(
             f"training {previous + 1} of this run is finished, and the script now begins one with other folders or "
-            "hyperparameters. If it is a new one, use another run.dir. If only a name has changed, such as a random "
-            "one, set run.match_by_order=true"
+            "hyperparameters. If it is a new one, use another run.dir. If it is the same, such as under a random "
+            "name, set run.match_by_order=true"
         )
     return previous + 1

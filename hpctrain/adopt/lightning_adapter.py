@@ -9,7 +9,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from functools import cache, wraps
-from inspect import signature
+from inspect import BoundArguments, signature
 from types import ModuleType
 from typing import Any
 
@@ -62,7 +62,11 @@ class _LightningAdapter:
         if any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks):  # the Tuner's trials
             return original(trainer, *args, **kwargs)
 
-        call = signature(original).bind(trainer, *args, **kwargs)
+        with run.training():
+            return self._saved_fit(run, original, signature(original).bind(trainer, *args, **kwargs))
+
+    def _saved_fit(self, run: AdoptedRun, original: Callable[..., Any], call: BoundArguments) -> Any:
+        trainer = call.args[0]
         kind = type("HpctrainCallback", (LightningFit, self._library.Callback), {})
         fit = self._fit = kind(self._library, run, _records_of(run), trainer, call.arguments["model"])
         call.arguments["ckpt_path"] = fit.choose_checkpoint(call.arguments.get("ckpt_path"))

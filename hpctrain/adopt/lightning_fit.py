@@ -387,8 +387,9 @@ def _count_samples(batch: Any) -> int:
 
 
 def _label(trainer: Any, module: Any) -> str:
-    """Return a digest of what tells the fits of a script apart, such as its folds."""
+    """Return a digest of what tells the fits of a script apart, such as its folds. Its length may grow."""
     folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
     hparams = module.hparams if isinstance(getattr(module, "hparams", None), dict) else {}
     numbers = {name: value for name, value in hparams.items() if isinstance(value, int | float | str)}
+    numbers = {name: value for name, value in numbers.items() if not str(name).endswith(("epochs", "max_steps"))}
     return call_label(type(module).__name__, trainer.default_root_dir, folders, numbers)

@@ -67,7 +67,8 @@ class _TrainerAdapter:
         self._call = kind(run, trainer, stored, self._num_calls)
         first_step = run.num_steps
         try:
-            return self._call.train(train_from, bound.arguments.get("resume_from_checkpoint"))
+            with run.training():
+                return self._call.train(train_from, bound.arguments.get("resume_from_checkpoint"))
         except Exception:
             # Scripts try resume_from_checkpoint=True, and call again if there is none. That is one call at every start.
             if run.num_steps != first_step:

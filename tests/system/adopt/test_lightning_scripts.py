@@ -190,3 +190,19 @@ def test_callbacks_that_average_weights(adopted, undisturbed, tmp_path, features
         adopted(features, 75, FAULT=f"SIGTERM train {stop}")
     adopted(features)
     assert results(tmp_path) == expected
+
+
+def test_an_error_that_the_script_only_logs_is_a_failure(launch, tmp_path):
+    (tmp_path / "catch.py").write_text("""
+import contextlib, lightning
+from lightning.pytorch.demos.boring_classes import BoringModel
+class Failing(BoringModel):
+    def on_train_batch_end(self, *_):
+        assert self.global_step < 3, "a bad sample"
+with contextlib.suppress(Exception):
+    lightning.Trainer(max_steps=9, accelerator="cpu").fit(Failing())
+""")
+    line = "hpctrain supervise --ranks 1 --restarts 0 run.dir=run -- catch.py"
+    done = launch(*line.split(), cwd=tmp_path, timeout=300)
+    assert done.returncode == 1
+    assert "the last training has ended with AssertionError: a bad sample" in done.stderr

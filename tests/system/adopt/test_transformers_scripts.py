@@ -147,6 +147,12 @@ def test_other_ranks_need_the_same_global_batch(plain, adopted):
     assert adopted.seen() == plain.seen()
 
 
+def test_a_new_experiment_does_not_get_the_weights_of_a_finished_one(adopted):
+    assert adopted.start() == 0
+    assert adopted.start(learning_rate=1e-7) == 2
+    assert "training 1 of this run is finished" in adopted.output
+
+
 def test_another_model_is_refused(adopted):
     assert adopted.start(stops=[1]) == 75
     assert adopted.start(features="bert") == 2

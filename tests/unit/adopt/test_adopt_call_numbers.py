@@ -10,10 +10,8 @@ from hpctrain.errors import SettingsError
 FOLDS = {1: "first", 2: "second"}
 
 
-def run_of(program="same", match_by_order=False):
+def run_of(match_by_order=False):
     run = Mock()
-    run.loaded.start.run.statement.program = "same"
-    run.loaded.start.request.statement.program = program
     run.settings.run.match_by_order = match_by_order
     return run
 
@@ -26,8 +24,7 @@ def test_a_call_is_known_by_its_label_or_else_by_its_turn(label, previous, numbe
 def test_a_new_fold_does_not_get_the_result_of_a_finished_one():
     with pytest.raises(SettingsError, match="training 1 of this run is finished"):
         call_number(run_of(), "third", 0, FOLDS, are_finished=True)
-    for run in (run_of("more epochs"), run_of(match_by_order=True)):
-        assert call_number(run, "renamed", 0, FOLDS, are_finished=True) == 1
+    assert call_number(run_of(match_by_order=True), "renamed", 0, FOLDS, are_finished=True) == 1
 
 
 def test_times_and_versions_in_folders_do_not_count():
