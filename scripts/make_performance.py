@@ -62,7 +62,8 @@ class Pair:
             peer, ratio = min(peers, key=lambda other: other.value.median), row.ratios["peer"]
             name = NAMES.get(peer.contender, peer.contender)
             case = {key: NAMES.get(value, value) for key, value in row.case.items()}
-            case["ranks"] = "1 rank" if case["ranks"] == 1 else f"{case['ranks']} ranks"
+            if "ranks" in case:
+                case["ranks"] = "1 rank" if case["ranks"] == 1 else f"{case['ranks']} ranks"
             theirs = self._cell(peer.value) if is_option else f"{name}: {self._cell(peer.value)}"
             loser = "**hpctrain**" if ratio.low > 1 else name if ratio.high < 1 else "neither"
             yield [self.title.format(**case), self._cell(row.value), theirs, f"{ratio.median:.2f}", loser]
