@@ -21,10 +21,12 @@ from hpctrain.adopt.stack_watch import StackWatch
 from hpctrain.adopt.step_meter import StepMeter
 from hpctrain.base.formatting import listed
 from hpctrain.base.whole_file import write_json
+from hpctrain.checkpoint.publish import not_finite_error
 from hpctrain.errors import CommunicationError, HpctrainError, Preempted, SettingsError
 from hpctrain.job.record import script_record
 from hpctrain.launch.supervision import tell_failure
 from hpctrain.resilience.peers import has_reported
+from hpctrain.run.not_finite import nan_parameters
 from hpctrain.run.reporters.reporter import RunInfo
 from hpctrain.run.run import Run
 from hpctrain.run.saving.checkpoint_saver import Snapshots
@@ -66,13 +68,8 @@ class AdoptedRun(Run):
         self.step_end.follow(self)
         self.step_end.mark_loaded()
         self.epoch_of_step = lambda _: self._epoch
-        record = script_record(self.settings.tables(), sys.argv)
-        self.reports.describe(record)
-        if (
-            self.checkpoint
-            and self.loaded.record
-            and [*self.loaded.record.script[1:]] != record["origin"]["script"][1:]
-        ):
+        self.reports.describe(script_record(self.settings.tables(), sys.argv))
+        if self.checkpoint and self.loaded.has_other_arguments:
             self.note(
                 "the script has other arguments than before, but weights, optimizers and learning rates are those of "
                 "the checkpoint: for a new experiment, use another run.dir"
@@ -184,6 +181,12 @@ class AdoptedRun(Run):
     def is_save_due(self) -> bool:
         """Whether `save_or_stop` would save. It is the same on all ranks."""
         return self.is_ending or self.step_end.is_due()
+
+    def check_weights(self, model: Any) -> None:
+        """Before a save: raise NonFiniteLossError on all ranks if one has weights that are NaN."""
+        for names in self.world.comm.gather_objects(nan_parameters(model)):
+            if names:
+                raise not_finite_error(self.num_steps, names)
 
     def save_or_stop(self) -> None:
         """Write the checkpoint or snapshot that is due. Raises SystemExit if the run `is_ending`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from functools import cache, wraps
+from functools import cache
 from inspect import BoundArguments, signature
 from types import ModuleType
 from typing import Any
@@ -17,6 +17,7 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.lightning_fit import LightningFit
 from hpctrain.adopt.lightning_position import replays_of
 from hpctrain.adopt.lightning_records import FitRecords
+from hpctrain.adopt.wrapping import wrap_method
 from hpctrain.errors import SettingsError
 
 _OLDEST_VERSION = (2, 2)
@@ -27,18 +28,7 @@ _records_of = cache(FitRecords)  # both import names share them
 
 def install(library: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> None:
     """Adapt `lightning.pytorch` or `pytorch_lightning`."""
-    _wrap(library.Trainer, "fit", _LightningAdapter(library, open_run).fit)
-
-
-def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method by `wrapper`, which gets the original before the arguments."""
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    setattr(owner, name, method)
+    wrap_method(library.Trainer, "fit", _LightningAdapter(library, open_run).fit)
 
 
 class _LightningAdapter:
@@ -106,7 +96,7 @@ class _LightningAdapter:
         # After the last of `max_steps`, a validation and the end of the epoch are still to come.
         is_done = fit_loop.done.fget
         fit_loop.done = property(lambda loop: not self._is_resuming_epoch(loop.trainer) and is_done(loop))
-        _wrap(type(trainer._signal_connector), "register_signal_handlers", _leave_signals_to_run)
+        wrap_method(type(trainer._signal_connector), "register_signal_handlers", _leave_signals_to_run)
         self._wrap_loaders(run)
 
     def _fit_of(self, trainer: Any) -> LightningFit | None:
@@ -123,7 +113,7 @@ class _LightningAdapter:
                 return method(fit, original.__get__(part), *args, **kwargs)
             return original(part, *args, **kwargs)
 
-        _wrap(owner, name, wrapper)
+        wrap_method(owner, name, wrapper)
 
     def _wrap_loaders(self, run: AdoptedRun) -> None:
         note = _records_of(run).note
@@ -144,8 +134,8 @@ class _LightningAdapter:
                 return original(combined)
 
         combined_loader = self._library.utilities.CombinedLoader
-        _wrap(combined_loader, "__iter__", iterate)
-        _wrap(combined_loader, "__next__", fetch)
+        wrap_method(combined_loader, "__iter__", iterate)
+        wrap_method(combined_loader, "__next__", fetch)
         combined_loader.__getstate__ = lambda combined: {**vars(combined), "_iterator": None}
 
 

@@ -24,8 +24,6 @@ from hpctrain.adopt.lightning_records import FitRecords
 from hpctrain.adopt.lightning_values import pack, unpack
 from hpctrain.adopt.torch_loader_replay import generator_states, set_generator_states
 from hpctrain.arrays.global_generators import generators_kept
-from hpctrain.checkpoint.publish import not_finite_error
-from hpctrain.run.not_finite import nan_parameters
 
 _LONG_VALIDATION_SECONDS = 10.0  # Slurm kills 30 s after SIGTERM by default
 
@@ -303,9 +301,7 @@ class LightningFit:
         """Put the present state into the records. Raises NonFiniteLossError on all ranks."""
         trainer = self._trainer
         module = trainer.lightning_module
-        for names in self._run.world.comm.gather_objects(nan_parameters(module)):
-            if names:
-                raise not_finite_error(self._run.num_steps, names)
+        self._run.check_weights(module)
         checkpoint = pack(self._dump(), self._note_left_out, copies=is_finished)
         weights = checkpoint.pop("state_dict")
         gradients = {}

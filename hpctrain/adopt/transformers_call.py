@@ -17,8 +17,6 @@ from transformers.trainer_utils import has_length
 
 from hpctrain.adopt import transformers_state as states
 from hpctrain.adopt.adopted_run import AdoptedRun
-from hpctrain.checkpoint.publish import not_finite_error
-from hpctrain.run.not_finite import nan_parameters
 
 Method = Callable[..., Any]
 
@@ -219,9 +217,7 @@ class TrainCall:
         from hpctrain.adopt.torch_loader_replay import generator_states
 
         trainer, ranks = self._trainer, self._run.session.world.ranks
-        for names in ranks.gather(nan_parameters(trainer.model)):
-            if names:
-                raise not_finite_error(self._run.num_steps, names)
+        self._run.check_weights(trainer.model)
         weights, buffers = states.model_state(trainer.model, self._base, copies=copies)
         self._stored.common[self._number] = {
             "label": self._stored.label,

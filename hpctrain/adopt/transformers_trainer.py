@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping
-from functools import wraps
 from numbers import Real
 from types import ModuleType
 from typing import Any
@@ -14,6 +13,7 @@ from hpctrain.adopt.adopted_run import AdoptedRun
 from hpctrain.adopt.transformers_call import WRAPPED_METHODS, TrainCall
 from hpctrain.adopt.transformers_resume import ResumedTrainCall
 from hpctrain.adopt.transformers_state import StoredCalls
+from hpctrain.adopt.wrapping import wrap_method
 from hpctrain.base.formatting import listed
 from hpctrain.errors import SettingsError
 
@@ -27,14 +27,9 @@ def install(module: ModuleType, open_run: Callable[[], AdoptedRun | None]) -> No
     """`module` is `transformers.trainer`, which is of no use without accelerate."""
     if hasattr(module, "Accelerator"):
         adapter = _TrainerAdapter(module.Trainer, open_run)
-        _wrap_method(module.Trainer, "train", adapter.train)
-        _wrap_method(module.CallbackHandler, "on_log", adapter.on_log)
-        _wrap_method(module.Accelerator, "prepare_data_loader", adapter.prepare_loader)
-
-
-def _wrap_method(kind: type, name: str, wrapper: Callable[..., Any]) -> None:
-    original = getattr(kind, name)
-    setattr(kind, name, wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs)))
+        wrap_method(module.Trainer, "train", adapter.train)
+        wrap_method(module.CallbackHandler, "on_log", adapter.on_log)
+        wrap_method(module.Accelerator, "prepare_data_loader", adapter.prepare_loader)
 
 
 class _TrainerAdapter:

@@ -44,7 +44,6 @@ class SupervisedRun(Reporter):
         self._supervision, self._run_dir, self._is_staged = supervision, run_dir, settings.run.stage != "none"
         self._step, self._saved, self._descriptor = 0, state.get("step", 0), -1
         self._history, self._step_seconds = RestartHistory(0.0), 0.0
-        self._has_goodput = True
         versions = (version_of(run_dir.summary), version_of(run_dir.stalls)) if rank == 0 else ("", "")
         self._run = OpenedRun(
             str(run_dir.path.resolve()),
@@ -97,7 +96,8 @@ class SupervisedRun(Reporter):
 
     def summary(self) -> dict[str, Any]:
         """Its entries in summary.json."""
-        return {**self._history.summary(), "goodput": self.goodput if self._has_goodput else None}
+        # A script's own files lack the time of its earlier steps.
+        return {**self._history.summary(), "goodput": None if self._run.resumed_from else self.goodput}
 
     def on_start(self, info: RunInfo) -> None:
         """Tell the supervisor what a restart needs."""
@@ -132,7 +132,6 @@ class SupervisedRun(Reporter):
     def resumed_by_itself(self, origin: str, step: int) -> None:
         """See `OpenedRun.resumed_from`. `step`: that of the script's files; 0 if it is not known. Rank 0."""
         self._run.resumed_from = origin
-        self._has_goodput = not origin  # the time of the earlier steps is in no checkpoint
         for restart in self._open_restarts if origin else ():
             restart.lost_steps = max(0, restart.step - step) if step else 0
         self._history.write(self._run_dir)

@@ -45,13 +45,15 @@ class LoadedJob:
     changes: Mapping[str, str] = field(default_factory=dict)
 
     @property
+    def has_other_arguments(self) -> bool:
+        """Whether the recorded run is that of a script whose arguments were not those of this process."""
+        script = self.record.script if self.record else ()
+        return bool(script) and [*script[1:]] != [*map(without_credentials, sys.argv[1:])]
+
+    @property
     def is_same_job(self) -> bool:
         """Whether it has the settings of the recorded run, as far as its results depend on them."""
-        if (
-            self.record
-            and self.record.script
-            and [*self.record.script[1:]] != [*map(without_credentials, sys.argv[1:])]
-        ):
+        if self.has_other_arguments:
             return False
         return all(name.startswith(("run.", "comm.", "parallel.", "checkpoint.backup")) for name in self.changes)
 
