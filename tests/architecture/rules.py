@@ -59,6 +59,7 @@ MAY_IMPORT["run"] = set(MAY_IMPORT) - {"doctor", "bench", "models"}
 MAY_IMPORT["train"] = set(MAY_IMPORT)
 MAY_IMPORT["study"] = set(MAY_IMPORT) - {"train"}
 MAY_IMPORT["pretrained"] = set(MAY_IMPORT) - {"study"}
+MAY_IMPORT["inference"] = set(MAY_IMPORT) - {"study"}
 MAY_IMPORT["adopt"] = {*MAY_IMPORT["run"], "run"}
 MAY_IMPORT["supervise"] = {"job", "comm", "resilience", "run_dir", "launch"}
 MAY_IMPORT["rehearsal"] = {"launch"}

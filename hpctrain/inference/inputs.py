@@ -1,0 +1,37 @@
+"""What `predict` needs of unlabelled data, for built-in jobs and for tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+from hpctrain.data.batch import Batch
+from hpctrain.layout.slabs import DomainPart
+from hpctrain.train.outputs import SampleOutputs
+
+
+class PredictionInputs(Protocol):
+    """Samples numbered from 0 in the order of their files. A rank reads ascending ranges of them, without the others.
+
+    Methods raise DataError. Memory must not grow with the number of samples.
+    """
+
+    @property
+    def data(self) -> Any:
+        """The `TrainingData` from which `JobTask.divide` creates the model; its report is shown."""
+
+    @property
+    def identity(self) -> str:
+        """A digest that changes with the content of the files, but not with the ranks."""
+
+    def __len__(self) -> int:
+        """The number of samples."""
+
+    def batches(self, rows: range, batch_size: int, domain: DomainPart) -> Iterator[Batch]:
+        """Consecutive batches whose ids are these rows, all full but the last. An empty range gives one empty batch."""
+
+    def predictions(self, computed: SampleOutputs) -> Mapping[str, Any]:
+        """The columns for one batch, "prediction" first: lists, or arrays of NumPy with any number of axes."""
+
+    def kept(self, rows: range, names: Sequence[str]) -> Mapping[str, Any]:
+        """These columns of the files as arrays of Arrow, whose types are the same for all rows; `rows` may be empty."""
