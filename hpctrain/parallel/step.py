@@ -60,8 +60,10 @@ class StepPasses:
         self._model.loss(forward_pass)
         return forward_pass.result
 
-    def evaluate(self) -> None:
-        """Compute only the metrics."""
+    def evaluate(self, on_outputs: Callable[[Any], None] | None = None, *, computes_loss: bool = True) -> None:
+        """Make only the forward passes. See `Executor` for the arguments."""
+        self._executor.on_outputs = on_outputs
+        self._executor.computes_loss = computes_loss
         on_device, number = self._plan.messages.on_device, len(self.micro_batches)
         self._executor.run(on_device.evaluation(number) if on_device else self._plan.forward_only(number))
 

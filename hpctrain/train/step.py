@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import count, groupby, takewhile
 from operator import attrgetter
+from typing import Any
 
 from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
@@ -18,6 +19,7 @@ from hpctrain.parallel.synchronizer import Synchronizer
 from hpctrain.run.timing.step_timer import StepTimer
 from hpctrain.run.votes import AgreedVotes, Votes, agree, are_losses_finite
 from hpctrain.train.engines.engine import Engine
+from hpctrain.train.outputs import Observer, SampleOutputs
 
 ADVICE = "Try a smaller optimizer.lr or training.clip_norm"
 """Advice for a loss or a gradient that is not finite."""
@@ -64,22 +66,53 @@ def train_step(
     return agreed
 
 
-def _evaluate(engine: Engine, plan: Plan, batch: Batch, num_micro_batches: int = 1) -> StepPasses:
+def _evaluate(
+    engine: Engine,
+    plan: Plan,
+    batch: Batch,
+    num_micro_batches: int = 1,
+    observer: Observer | None = None,
+    *,
+    computes_loss: bool = True,
+) -> StepPasses:
     """Compute a batch without training. All ranks of a replica."""
+
+    def on_outputs(forward_pass: Any) -> None:
+        outputs = engine.sample_outputs(forward_pass, plan.axes)
+        if observer and outputs:
+            observer(outputs)
+
     step = StepPasses(engine, plan, batch, num_micro_batches)
     with engine.evaluating(), engine.computing(step.micro_batches, trains=False):
-        step.evaluate()
+        step.evaluate(on_outputs if observer else None, computes_loss=computes_loss)
     return step
 
 
+def compute_outputs(engine: Engine, plan: Plan, batch: Batch) -> list[SampleOutputs]:
+    """Compute the outputs for a batch, which needs no targets. Exactly one rank of the replica gets each sample.
+
+    All ranks of a replica; if `plan.passes_are_collective`, all ranks equally often, if need be with an empty batch.
+    """
+    outputs: list[SampleOutputs] = []
+    with getattr(engine, "without_task_step", nullcontext)():
+        _evaluate(engine, plan, batch, batch.num_parts, outputs.append, computes_loss=False)
+    return outputs
+
+
 def evaluate(
-    engine: Engine, plan: Plan, group: Group, loader: Loader, batch_size: int, is_given_up: Callable[[], bool]
+    engine: Engine,
+    plan: Plan,
+    group: Group,
+    loader: Loader,
+    batch_size: int,
+    is_given_up: Callable[[], bool],
+    observer: Observer | None = None,
 ) -> MetricSums | None:
     """Sums over the whole data set of `loader`, the same on every rank.
 
     All ranks of `group` must call, and the ranks that compute with them. Every sample counts exactly once, for any
     number of ranks. `is_given_up` is called between global batches, equally often on every rank: if it returns True on
-    all of them, the sums are None.
+    all of them, the sums are None. Either all ranks have an `observer`, or none.
     """
     sums = MetricSums.zero(engine.metrics)
     with closing(loader.evaluation(batch_size)) as batches:
@@ -88,7 +121,7 @@ def evaluate(
             if index and is_given_up():
                 return None
             for batch in next(by_global_batch, (index, ()))[1]:  # a rank may have no samples of a batch
-                sums += _evaluate(engine, plan, batch, batch.num_parts).sums()
+                sums += _evaluate(engine, plan, batch, batch.num_parts, observer).sums()
     totals = group.all_reduce(sums.array(), Op.SUM)
     for axis in ("experts", "pipeline", "tensor"):
         totals = plan.axes[axis].all_reduce(totals, Op.SUM)

@@ -48,7 +48,7 @@ def predict(model: torch.nn.Module, inputs: Any) -> Any:
 
     def keep(outputs: Any, numbers: torch.Tensor) -> torch.Tensor:
         if len(numbers):
-            pieces.append((numbers.tolist(), each_tensor(outputs, lambda x: _with_all_classes(x, axes["tensor"]))))
+            pieces.append((numbers.tolist(), each_tensor(outputs, lambda x: with_all_classes(x, axes["tensor"]))))
         return torch.zeros(())
 
     if not num_samples:  # only a pass shows the shapes of the outputs
@@ -63,7 +63,8 @@ def predict(model: torch.nn.Module, inputs: Any) -> Any:
     return _join(sorted(pieces, key=lambda piece: piece[0]), is_empty=not num_samples)
 
 
-def _with_all_classes(output: torch.Tensor, group: Group) -> torch.Tensor:
+def with_all_classes(output: torch.Tensor, group: Group) -> torch.Tensor:
+    """Gather logits whose classes are split among the ranks of `group`, which all call this."""
     if type(output) is torch.Tensor:
         return output
     from hpctrain.parallel.tensor.torch_split_classes import SplitLogits

@@ -99,7 +99,12 @@ class Executor:
 
     Attributes:
         metrics: for each micro-batch whose loss is computed here, by number, the sum of each metric over its samples.
+        on_outputs: is called with each pass of the last chunk that has samples, before its loss.
+        computes_loss: False for passes that end with the outputs.
     """
+
+    on_outputs: Callable[[Any], None] | None = None
+    computes_loss = True
 
     def __init__(self, model: Chunks, plan: Plan, batches: Sequence[Batch], scale: float) -> None:
         """`batches` are the micro-batches by number. Ranks may skip passes of empty ones.
@@ -173,7 +178,10 @@ class Executor:
         self._passes[instruction.chunk, instruction.micro_batch] = forward_pass
         if instruction.chunk < self._last:
             self._arrays[Activation(instruction.chunk, instruction.micro_batch)] = forward_pass.outputs
-        else:
+            return
+        if self.on_outputs and has_samples:
+            self.on_outputs(forward_pass)
+        if self.computes_loss:
             sums = self._model.loss(forward_pass)
             if has_samples:
                 self.metrics[instruction.micro_batch] = sums

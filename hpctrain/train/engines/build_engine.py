@@ -98,7 +98,15 @@ class EngineBuilder:
             split_loss = split_cross_entropy
         loss = build_loss(loss_name, self.training, LOSSES, split_loss, stage.classes)
         inputs = getattr(torch, Precision(self.training.precision).sixteen_bits or "float32")
-        return TorchEngine(stage.model, optimizer, loss=loss, inputs=inputs, chunks=stage.chunks, domain=stage.domain)
+        return TorchEngine(
+            stage.model,
+            optimizer,
+            loss=loss,
+            inputs=inputs,
+            chunks=stage.chunks,
+            domain=stage.domain,
+            has_split_classes=bool(stage.classes),
+        )
 
     def _nn(self, stage: Stage, optimizer: Any, loss_name: str) -> TimedEngine:
         from hpctrain.nn.loss import LOSSES, split_cross_entropy
@@ -106,7 +114,15 @@ class EngineBuilder:
 
         loss = build_loss(loss_name, self.training, LOSSES, split_cross_entropy, stage.classes)
         xp = import_module(self.library)
-        return NnEngine(stage.model, optimizer, xp, loss=loss, chunks=stage.chunks, domain=stage.domain)
+        return NnEngine(
+            stage.model,
+            optimizer,
+            xp,
+            loss=loss,
+            chunks=stage.chunks,
+            domain=stage.domain,
+            has_split_classes=bool(stage.classes),
+        )
 
 
 def import_library(engine: str) -> None:

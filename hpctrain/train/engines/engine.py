@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.parallel.passes.executor import Chunks
 from hpctrain.parallel.step import MetricSums
+from hpctrain.train.outputs import SampleOutputs
 
 
 class Engine(Chunks, Protocol):
@@ -30,6 +32,12 @@ class Engine(Chunks, Protocol):
 
     def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
         """Context for all passes of one batch. All ranks of a replica; if it `trains`, all that step together."""
+
+    def sample_outputs(self, forward_pass: Any, axes: Mapping[str, Group]) -> SampleOutputs | None:
+        """The whole outputs of a pass of the last chunk, before its `loss`; None if other ranks get them all.
+
+        All ranks of the last stage of a replica. `axes` are those of the plan.
+        """
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """The figures to report for these sums of its `metrics`."""

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.arrays.nest import arrays_in, map_arrays
+from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.dropout import Dropout
@@ -18,6 +19,7 @@ from hpctrain.nn.loss import Loss
 from hpctrain.nn.module import Module
 from hpctrain.parallel.step import MetricSums
 from hpctrain.train.engines.build_loss import reported
+from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
 @dataclass
@@ -53,6 +55,7 @@ class NnEngine:
         loss: Loss,
         chunks: Mapping[int, Module] | None = None,
         domain: DomainPart = WHOLE,
+        has_split_classes: bool = False,
     ) -> None:
         """`chunks`: if the model is cut, the parts of `model` by their numbers in the whole one.
 
@@ -61,6 +64,7 @@ class NnEngine:
         self._domain = domain
         self.model = model
         self.optimizer = optimizer
+        self._has_split_classes = has_split_classes
         self._xp = xp
         self._loss = loss
         self.class_weights = loss.class_weights
@@ -85,6 +89,12 @@ class NnEngine:
     def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
         """Nothing needs to be done."""
         return nullcontext()
+
+    def sample_outputs(self, forward_pass: NnPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
+        """See `Engine`."""
+        return join_outputs(
+            forward_pass.outputs, forward_pass.batch, axes, self._domain, has_split_classes=self._has_split_classes
+        )
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Over samples."""

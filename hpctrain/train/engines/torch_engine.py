@@ -12,6 +12,7 @@ import torch
 
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.layout.slabs import WHOLE, DomainPart
 from hpctrain.nn.loss import Loss
@@ -22,6 +23,7 @@ from hpctrain.run.device import describe_device
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
 from hpctrain.train.engines.build_loss import reported
+from hpctrain.train.outputs import SampleOutputs, join_outputs
 
 
 class TorchEngine(TorchChunks):
@@ -36,6 +38,7 @@ class TorchEngine(TorchChunks):
         inputs: torch.dtype = torch.float32,
         chunks: Mapping[int, torch.nn.Module] | None = None,
         domain: DomainPart = WHOLE,
+        has_split_classes: bool = False,
     ) -> None:
         """32-bit real inputs are converted to the dtype `inputs` for the model; its outputs are converted back for the
         loss.
@@ -48,6 +51,7 @@ class TorchEngine(TorchChunks):
         }
         super().__init__(model, compute, loss, domain)
         self.optimizer = optimizer
+        self._has_split_classes = has_split_classes
         self._input_dtype = inputs
         self.class_weights, self._check_targets = loss.class_weights, loss.check_targets
         self._experts = [module for module in model.modules() if isinstance(module, Experts)]
@@ -68,6 +72,12 @@ class TorchEngine(TorchChunks):
     def computing(self, micro_batches: Sequence[Batch], *, trains: bool) -> AbstractContextManager[None]:
         """Nothing needs to be done."""
         return nullcontext()
+
+    def sample_outputs(self, forward_pass: TorchPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
+        """See `Engine`."""
+        return join_outputs(
+            forward_pass.result, forward_pass.batch, axes, self._domain, has_split_classes=self._has_split_classes
+        )
 
     def means(self, sums: MetricSums) -> dict[str, float]:
         """Over samples."""

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.collectives.group import Group
 from hpctrain.data.batch import Batch
 from hpctrain.data.dataset import Dataset
 from hpctrain.data.open import OpenedData
@@ -16,9 +17,11 @@ from hpctrain.job.settings import Model, Training
 from hpctrain.models.factory import call_factory
 from hpctrain.models.torch_outputs import check_outputs
 from hpctrain.nn.torch_loss import LOSSES
+from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
 from hpctrain.train.build_model import first_samples
 from hpctrain.train.engines.build_loss import build_loss, choose_loss, reported
+from hpctrain.train.outputs import SampleOutputs, host_copy
 from hpctrain.train.task import Task
 from hpctrain.train.tasks.torch_task_draws import FactoryDraws, FactoryStageDraws
 from hpctrain.train.tasks.torch_task_engine import TaskEngine, TaskModel
@@ -96,8 +99,16 @@ class FactoryEngine(TaskEngine):
         self.class_weights = task.terms.loss.class_weights
         self._check_targets = task.terms.loss.check_targets
 
+    def sample_outputs(self, forward_pass: TorchPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
+        """See `Engine`. They are arrays of NumPy, as for a built-in model."""
+        tensors = super().sample_outputs(forward_pass, axes)
+        if tensors is None:
+            return None
+        return SampleOutputs(tensors.ids, host_copy(tensors.outputs), host_copy(tensors.targets[1]))
+
     def _collated(self, batch: Batch) -> CollatedBatch:
-        self._check_targets(batch.targets)
+        if batch.targets is not None:
+            self._check_targets(batch.targets)
         return _as_tensors(batch, copies=self._torch_device.type == "cpu")
 
     def _draws_of_pass(self, batch: Batch) -> FactoryDraws:

@@ -16,11 +16,13 @@ import torch
 from hpctrain.arrays.global_generators import seed_generator
 from hpctrain.arrays.host_transfers import to_device
 from hpctrain.arrays.nest import map_arrays
+from hpctrain.collectives.group import Group
 from hpctrain.comm.operation import Op
 from hpctrain.data.batch import Batch
 from hpctrain.nn.loss import Loss
 from hpctrain.parallel.forward_backward.counted_samples import CountedSamples
 from hpctrain.parallel.forward_backward.torch_loop_passes import LoopChunks
+from hpctrain.parallel.forward_backward.torch_predict import with_all_classes
 from hpctrain.parallel.passes.torch_keyed_draws import KeyedDraws
 from hpctrain.parallel.passes.torch_passes import TorchPass
 from hpctrain.parallel.step import MetricSums
@@ -30,6 +32,7 @@ from hpctrain.run.torch_mean import sums_over_ranks
 from hpctrain.torch_support.torch_part import plain
 from hpctrain.torch_support.tracing.torch_pytree import call_with, each_tensor, tensors_in
 from hpctrain.torch_support.tracing.torch_snapshot import BufferSnapshot
+from hpctrain.train.outputs import SampleOutputs
 from hpctrain.train.task import Task, overrides
 from hpctrain.train.tasks.torch_task_draws import DrawsByLayer, KeyedByLayer, SeededDraws
 from hpctrain.train.tasks.torch_task_rates import step_at_rate
@@ -193,6 +196,8 @@ class TaskEngine(LoopChunks):
 
     def _some_samples(self, batch: CollatedBatch, own: slice) -> Any:
         """Collated again, for what cannot be sliced. Tensors keep the padding and the random numbers of the batch."""
+        if own == slice(0, len(batch)):
+            return batch.collated
         again, whole = self._prepare(batch.of(own).collated), tensors_in(batch.collated)
 
         def choose(tensor: torch.Tensor) -> torch.Tensor:
@@ -202,6 +207,29 @@ class TaskEngine(LoopChunks):
 
         return each_tensor(again, choose)
 
+    def sample_outputs(self, forward_pass: TorchPass, axes: Mapping[str, Group]) -> SampleOutputs | None:
+        """See `Engine`. The tensors stay on the device."""
+        batch = cast(CollatedBatch, forward_pass.batch)
+        samples = self._domain.samples(len(batch))
+        if samples.start == samples.stop:
+            return None
+        outputs = each_tensor(upcast(forward_pass.result), partial(with_all_classes, group=axes["tensor"]))
+        if axes["tensor"].rank:
+            return None
+        return SampleOutputs(batch.ids[samples], outputs, self._some_samples(batch, samples))
+
+    @contextmanager
+    def without_task_step(self) -> Iterator[None]:
+        """Context in which the model is called with `Task.inputs`, because `Task.step` would compute the loss."""
+        before = self._has_step, self._chunks
+        if self._has_step:
+            self._has_step = False
+            self._chunks = {0: partial(call_with, self.module)}
+        try:
+            yield
+        finally:
+            self._has_step, self._chunks = before
+
     def loss(self, forward_pass: TorchPass) -> Sequence[torch.Tensor | float]:
         """On the domain axis, each rank has the outputs of some of the samples."""
         batch, outputs = cast(CollatedBatch, forward_pass.batch), forward_pass.result
@@ -210,7 +238,7 @@ class TaskEngine(LoopChunks):
             with plain():
                 forward_pass.result = sum(output.sum() for output in tensors_in(outputs))
             return [0.0] * len(self.metrics)
-        data = batch.collated if own == slice(0, len(batch)) else self._some_samples(batch, own)
+        data = self._some_samples(batch, own)
         self._seed_generators(batch, 2)
         with self._in_loss(), self._counted(batch):
             loss, *others = self._terms.sums(upcast(outputs), data, own.stop - own.start, self._factors)
