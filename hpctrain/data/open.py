@@ -16,7 +16,7 @@ from hpctrain.data.dataset import Dataset, OnDemandReader, Preparation, Prepared
 from hpctrain.data.fingerprint import fingerprint, held_out_digest
 from hpctrain.data.held_memory import check_memory
 from hpctrain.data.order import SampleOrder
-from hpctrain.data.preparation_file import to_arrays
+from hpctrain.data.preparation_file import name_arrays, to_arrays
 from hpctrain.data.rows import RowRange, Rows, RowsAt, RowsExcept, positions_in
 from hpctrain.data.saved_preparation import SavedPreparation
 from hpctrain.data.share import Partition, Share
@@ -114,7 +114,7 @@ def open_data(
     of_classes = predicts == "classes"
     sources = _open(settings, world or ranks, for_images, predicts, saved)
     ranks.each(partial(check_memory, settings, sources, dtype, size, free_bytes))
-    main, *tests = parts = _look_through(settings, sources, ranks, of_classes)
+    main, *tests = parts = look_through(settings, sources, ranks, of_classes)
     if tests:
         train_rows, test_rows = main.kept, tests[0].kept
     else:
@@ -147,14 +147,15 @@ def open_data(
             notes.append(f"inputs are normalised with the mean and deviation of {origin}")
         if not saved.is_resumed:
             notes += saved.notes_on_scaling(prepare)
-    train_set = ranks.each(lambda: _dataset(main.share, train_rows, prepare))
-    test_set = ranks.each(lambda: _dataset(parts[-1].share, test_rows, prepare)) if len(test_rows) else None
+    train_set = ranks.each(lambda: prepared_dataset(main.share, train_rows, prepare))
+    test_set = ranks.each(lambda: prepared_dataset(parts[-1].share, test_rows, prepare)) if len(test_rows) else None
     target_shape = main.share.read_targets(train_rows[:0]).shape[1:]
     source = main.share.source
     stored = source.stored if isinstance(source, ChannelsFirst) else source.input_shape
     is_turned = isinstance(source, ChannelsFirst)
     arrays = to_arrays(prepare, source.feature_names, stored, target_shape, channels_last=is_turned)
-    summary, report = _summary(main, train_set, test_set, uses_targets), (*_report(parts), *notes)
+    arrays |= name_arrays(source)
+    summary, report = _summary(main, train_set, test_set, uses_targets), (*report_on(parts), *notes)
     test_fingerprint = held_out_digest(parts[-1].share, test_rows, targets, ranks)
     return OpenedData(train_set, test_set, summary, report, arrays, train_fingerprint, test_fingerprint, bool(tests))
 
@@ -174,10 +175,12 @@ def has_test_data(settings: Data, *, predicts: str = "auto") -> bool:
     """Whether there is test data. Reads only file headers. Any process; raises the same errors as `open_data`."""
     if settings.test_path or settings.test_fraction:
         return True
-    return settings.test_split == "auto" and open_source(settings.source, _options(settings, predicts)).has_test_data
+    return (
+        settings.test_split == "auto" and open_source(settings.source, source_options(settings, predicts)).has_test_data
+    )
 
 
-def _options(settings: Data, predicts: str) -> SourceOptions:
+def source_options(settings: Data, predicts: str) -> SourceOptions:
     """The options of the source of training samples."""
     if settings.labelled is False and (predicts != "inputs" or settings.target):
         reason = f'data.target is "{settings.target}"' if settings.target else "the model needs targets"
@@ -206,7 +209,7 @@ def _open(
     settings: Data, ranks: RankGroup, for_images: bool, predicts: str, saved: SavedPreparation | None = None
 ) -> list[Source]:
     """The source of all samples, or those of the training and test samples."""
-    options = _options(settings, predicts)
+    options = source_options(settings, predicts)
     sources = [open_together(settings.source, options, ranks)]
     if saved and (columns := ranks.once(partial(saved.columns, sources[0], settings.target))):
         options = replace(options, features=columns[0], categories=columns[1])
@@ -245,7 +248,7 @@ def _shape(settings: Data, source: Source) -> tuple[int, ...]:
     return fitted_shape(settings.shape, source.input_shape, source.name)
 
 
-def _look_through(settings: Data, sources: list[Source], ranks: RankGroup, of_classes: bool) -> list[_Part]:
+def look_through(settings: Data, sources: list[Source], ranks: RankGroup, of_classes: bool) -> list[_Part]:
     """Take this rank's share of each source, and agree on what is kept."""
     shares: list[Share] = []
     found: list[Survey] = []
@@ -386,7 +389,7 @@ def _where(word: str, parts: list[_Part], ranks: RankGroup) -> str:
     return parts[0].share.source.name
 
 
-def _dataset(share: Share, rows: Rows, prepare: Preparation) -> Dataset:
+def prepared_dataset(share: Share, rows: Rows, prepare: Preparation) -> Dataset:
     """The data set whose sample k is in row `rows[k]` of the source."""
 
     def dataset(reader: PreparedReader | OnDemandReader, held: np.ndarray | None) -> Dataset:
@@ -413,7 +416,8 @@ def _summary(main: _Part, train: Dataset, test: Dataset | None, uses_targets: bo
     return f"{main.share.source.name}: {samples}, {kind}"
 
 
-def _report(parts: list[_Part]) -> tuple[str, ...]:
+def report_on(parts: list[_Part]) -> tuple[str, ...]:
+    """What the user should know about these sources, one message per line."""
     lines = []
     for part in parts:
         name, cleaning = part.share.source.name, part.found.cleaning

@@ -17,6 +17,7 @@ import numpy as np
 
 from hpctrain.data.dataset import Preparation
 from hpctrain.data.sources.files import reading
+from hpctrain.data.sources.source import Source
 from hpctrain.data.targets import Targets
 from hpctrain.data.transform import Transform
 from hpctrain.security.cipher import SecretKey
@@ -62,6 +63,21 @@ def to_arrays(
         "target_shift": _or(mean, 0.0),
         "target_divisor": _or(deviation, 1.0),
     }
+
+
+def name_arrays(source: Source) -> dict[str, np.ndarray]:
+    """More content of the file, by which new data are matched. Older runs lack it.
+
+    input_names, category_names, target_name    the columns or arrays that were read; empty if they have no names
+    """
+    inputs, target = source.columns or source.arrays
+    names = {"input_names": inputs, "category_names": source.words, "target_name": target}
+    return {key: np.array(value, np.str_) for key, value in names.items()}
+
+
+def stored_layout(arrays: Mapping[str, np.ndarray]) -> tuple[tuple[int, ...], bool]:
+    """`sample_shape` and `channels_last`, which older runs lack."""
+    return tuple(arrays.get("sample_shape", arrays["shape"]).tolist()), bool(arrays.get("channels_last", False))
 
 
 def read_arrays(path: Path, key: SecretKey | None = None) -> dict[str, np.ndarray]:

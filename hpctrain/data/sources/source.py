@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -43,6 +43,8 @@ class SourceOptions:
         num_inputs: numbers in a sample, if the job says it; else 0.
         netcdf: which conventions of netCDF apply to an HDF5 file.
         are_values: the loss takes no classes, so a sample may have several whole numbers as targets.
+        trained_shape: of a sample, if the data are for a model that is trained already.
+        is_streamed: ranges of rows are read once, in ascending order, and memory must not grow with the files.
         catalog: of these files; `kinds.open_source` sets it.
     """
 
@@ -63,6 +65,8 @@ class SourceOptions:
     encoding: str = ""
     skip_lines: int = 0
     are_values: bool = False
+    trained_shape: tuple[int, ...] = ()
+    is_streamed: bool = False
     catalog: Catalog = field(default_factory=Catalog, compare=False, repr=False)
 
 
@@ -84,6 +88,8 @@ class Source(ABC):
         labels: all class labels, sorted, if they are known without reading the targets; None: read them.
         words: text columns used as inputs: `SourceOptions.categories` as the file spells them, and others.
         columns: the selected features and target, if the same must be found in test data; None: unnamed.
+        arrays: the same for the arrays of an archive or a folder.
+        names: of all columns or arrays, used or not.
         number_format: how numbers are written, if they are text.
         has_test_data: the same path also has test samples, for the role "test".
         notes: messages for the user.
@@ -100,6 +106,8 @@ class Source(ABC):
     labels: np.ndarray | None = None
     words: tuple[str, ...] = ()
     columns: tuple[tuple[str, ...], str] | None = None
+    arrays: tuple[tuple[str, ...], str] = ((), "")
+    names: Sequence[str] = ()
     number_format: NumberFormat | None = None
     has_test_data: bool = False
     notes: tuple[str, ...] = ()
@@ -133,6 +141,10 @@ class Source(ABC):
     def of_features(self, features: range) -> Source | None:
         """The same samples, flattened and restricted to these numbers. None: the source can only read whole ones."""
         return None
+
+    def read_columns(self, rows: Indices, names: Sequence[str]) -> dict[str, Any]:
+        """Some of `self.names` at consecutive rows, unchanged, as arrays of Arrow."""
+        raise DataError(f"{self.name} has no columns")
 
     def read_targets(self, rows: Indices) -> np.ndarray:
         """Only the targets, as returned by `read`, for sources where that is faster."""
